@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use cellfs::base::id::{BranchId, NodeId, Oid};
 use cellfs::control::readiness::{StartupEvent, StartupWatcher};
-use cellfs::peers::{
+use cellfs::network::peers::{
     CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler, RecvStream, SendStream,
 };
-use cellfs::replicator::HeadAnnouncement;
+use cellfs::network::replicator::HeadAnnouncement;
 use tokio::io::AsyncReadExt;
 
 use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};

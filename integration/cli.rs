@@ -433,7 +433,7 @@ fn help_version_and_closed_stdout_work() {
     }
     let version = home.json(&["version", "--json"]);
     assert_eq!(version["v"], 1);
-    assert_eq!(version["peer"], cellfs::peers::PROTOCOL_VERSION);
+    assert_eq!(version["peer"], cellfs::network::peers::PROTOCOL_VERSION);
     assert_eq!(version["disk"]["journal"], 1);
     // The read end of the pipe closes before the program writes.
     let program = env!("CARGO_BIN_EXE_cellfs");

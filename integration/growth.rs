@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use cellfs::base::stamp::Dot;
-use cellfs::record::change::{MetadataUpdate, RecordChange};
-use cellfs::record::model::FileKind;
-use cellfs::store::gc::{gc, size};
-use cellfs::store::objects::{MemoryStore, ObjectKind, ObjectStore};
-use cellfs::store::repack::{REPACK_THRESHOLD, count_packs, repack};
+use cellfs::model::record::change::{MetadataUpdate, RecordChange};
+use cellfs::model::record::model::FileKind;
+use cellfs::storage::git::gc::{gc, size};
+use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs::storage::git::repack::{REPACK_THRESHOLD, count_packs, repack};
 
 use crate::derive::{BASE, BenchRepo, file, stamp};
 use crate::harness::{TestCluster, rounds};

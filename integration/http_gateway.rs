@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cellfs::gateways::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
+use cellfs::interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
 use tokio_rustls::server::StartHandshake;
 
 use self::namespace::{REMOTE_IP, with_remote_address};

@@ -7,7 +7,7 @@ mod host;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use cellfs::gateways::http::load_tls;
+use cellfs::interfaces::http::load_tls;
 use client::{LfsClient, noise, sha256};
 
 use crate::git_gateway::combined_output;

@@ -13,18 +13,19 @@ use std::sync::Arc;
 
 use cellfs::base::id::{BranchId, NodeId, Oid};
 use cellfs::base::stamp::{Dot, Hlc, Stamp};
-use cellfs::merge::git_import::{PushedCommit, import_commit};
-use cellfs::merge::join::{MergeHead, join};
-use cellfs::merge::project::project;
-use cellfs::merge::unrecorded::UnrecordedCommits;
-use cellfs::record::cache::TrieCache;
-use cellfs::record::change::apply;
-use cellfs::record::commit::{self, NewRecordCommit, join_seen};
-use cellfs::record::draft::DotResolver;
-use cellfs::record::git_tree;
-use cellfs::record::state::RecordState;
-use cellfs::record::{RecordResult, RecordStore};
-use cellfs::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use cellfs::model::merge::git_import::{PushedCommit, import_commit};
+use cellfs::model::merge::join::{MergeHead, join};
+use cellfs::model::merge::project::project;
+use cellfs::model::merge::unrecorded::UnrecordedCommits;
+use cellfs::model::record::cache::TrieCache;
+use cellfs::model::record::change::apply;
+use cellfs::model::record::commit;
+use cellfs::model::record::commit::{NewRecordCommit, join_seen};
+use cellfs::model::record::draft::DotResolver;
+use cellfs::model::record::git_tree;
+use cellfs::model::record::state::RecordState;
+use cellfs::model::record::{RecordResult, RecordStore};
+use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 
 use crate::harness::{TestCluster, rounds};
 

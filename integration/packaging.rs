@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::config::{ConfigLayer, KEYS};
+use cellfs::base::config::{ConfigLayer, KEYS};
 
 fn packaging(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -17,8 +17,8 @@ use cellfs::base::path::VolumePath;
 use cellfs::base::retention_policy::RetentionPolicy;
 use cellfs::base::stamp::Dot;
 use cellfs::fs::RenameMode;
-use cellfs::record::git_tree;
-use cellfs::store::objects::{ObjectKind, ObjectStore};
+use cellfs::model::record::git_tree;
+use cellfs::storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs::volume::gaps::{HistoryRule, PurgeSelection};
 use cellfs::volume::inode::ROOT_INO;
 
@@ -253,7 +253,7 @@ impl RemovalRun {
         let view = volume.view();
         match self.mutant {
             Some(RemovalMutant::PrunesPastTheCut) => {
-                let head = cellfs::record::commit::decode(&*view.stage, &view.heads[0].id);
+                let head = cellfs::model::record::commit::decode(&*view.stage, &view.heads[0].id);
                 let parents = head.expect("a record").frontier.into_iter();
                 objects
                     .edges
@@ -261,7 +261,10 @@ impl RemovalRun {
             }
             Some(RemovalMutant::PrunesUnpurgedContent) => {
                 let blob = |line| {
-                    cellfs::store::objects::id_of(ObjectKind::Blob, format!("{line}\n").as_bytes())
+                    cellfs::storage::git::objects::id_of(
+                        ObjectKind::Blob,
+                        format!("{line}\n").as_bytes(),
+                    )
                 };
                 objects.blobs.extend(self.lines.removed.iter().map(blob));
             }
@@ -395,7 +398,7 @@ impl RemovalRun {
             false
         });
         for (name, line) in &self.branches {
-            let tree = cellfs::record::git_commit::read(&**repo, &refs[name])
+            let tree = cellfs::model::record::git_commit::read(&**repo, &refs[name])
                 .expect("a commit")
                 .tree;
             let entries = git_tree::read(&**repo, &tree).expect("a tree").into_iter();

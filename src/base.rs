@@ -11,6 +11,7 @@ pub mod cid;
 pub mod clock;
 pub mod commit_time;
 pub mod compression;
+pub mod config;
 pub mod consistency;
 pub mod copy_number;
 pub mod dead_mount;

@@ -14,17 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::fuse::FuseMount;
-use crate::gateways::git::repo;
-use crate::history::VolumeHistory;
-use crate::peers::{NodeKey, PeerNetwork};
-use crate::replicator::HeadAnnouncement;
-use crate::transfer;
+use crate::interfaces::fuse::FuseMount;
+use crate::model::history::VolumeHistory;
+use crate::network::peers::{NodeKey, PeerNetwork};
+use crate::network::replicator::HeadAnnouncement;
+use crate::network::transfer;
+use crate::services::volumes::git_setup;
 use crate::volume::attribute_scan::AttributeScanner;
 use crate::volume::preview_table::FilePreview;
 use crate::volume::view::HeadInfo;
@@ -131,7 +131,7 @@ pub(crate) struct NodeInner {
     objects: objects::catalog::ObjectCatalog,
     object_sync: objects::spread::CatalogSync,
     /// Answers the HTTP requests that other members forward.
-    api: OnceLock<std::sync::Weak<crate::gateways::api::ApiGateway>>,
+    api: OnceLock<std::sync::Weak<crate::interfaces::api::ApiGateway>>,
     /// Small files that HTTP clients have read.
     hot_files: api_host::HotFileCache,
     runtime: tokio::runtime::Handle,
@@ -261,7 +261,7 @@ impl NodeInner {
             replicator: self.replicator.clone(),
         });
         let dir = self.volumes_dir().join(name.as_str());
-        repo::sweep(&dir.join("git")).map_err(CommandError::failed)?;
+        git_setup::sweep(&dir.join("git")).map_err(CommandError::failed)?;
         let open = match self.inherited.take_volume(name) {
             true => Volume::open_after_handover,
             false => Volume::open_with_threshold,
@@ -285,7 +285,7 @@ impl NodeInner {
             runtime: self.runtime.clone(),
         }));
         let exe = std::env::current_exe().map_err(CommandError::failed)?;
-        if let Err(e) = repo::configure(v.repo().path(), &exe) {
+        if let Err(e) = git_setup::configure(v.repo().path(), &exe) {
             // A later attempt must not find this thread still writing the journal.
             v.stop().map_err(CommandError::failed)?;
             return Err(CommandError::failed(format!(

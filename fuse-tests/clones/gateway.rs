@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cellfs::gateways::git::CHILDREN_MAX;
+use cellfs::interfaces::git::CHILDREN_MAX;
 
 use super::{clone, http, push, send, tip, write};
 use crate::harness::git::{commit_all, git, init};

@@ -145,5 +145,5 @@ fn configuration_page_lists_every_setting() {
         }
     }
     assert!(actual.is_empty(), "the page lacks {:?}", actual.keys());
-    assert_eq!(keys, cellfs::config::KEYS.iter().copied().collect());
+    assert_eq!(keys, cellfs::base::config::KEYS.iter().copied().collect());
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs::base::cid::Cid;
+use cellfs::base::config::NodeOptions;
 use cellfs::base::path::VolumePath;
-use cellfs::config::NodeOptions;
 use cellfs::control::byte_stream::ByteStream;
 use cellfs::control::failure::{CommandError, CommandResult};
 use cellfs::control::lock::StateLock;
@@ -54,10 +54,14 @@ fn program() {
     let Ok(args) = std::env::var(ENV_ARGS) else {
         return;
     };
-    let code = cellfs::cli::main_with(args.split(ARG_SEPARATOR).map(Into::into), &node, &|args| {
-        let words: Vec<&str> = args.iter().filter_map(|a| a.to_str()).collect();
-        Ok(cellfs(&words))
-    });
+    let code = cellfs::interfaces::cli::main_with(
+        args.split(ARG_SEPARATOR).map(Into::into),
+        &node,
+        &|args| {
+            let words: Vec<&str> = args.iter().filter_map(|a| a.to_str()).collect();
+            Ok(cellfs(&words))
+        },
+    );
     std::process::exit(code.number().into());
 }
 

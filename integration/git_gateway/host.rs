@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use cellfs::base::access::{AccessGrant, AccessRights};
 use cellfs::base::id::VolumeName;
-use cellfs::gateways::git::{GitGateway, GitHost, GitRefusal, RequestedRefUpdate, repo};
-use cellfs::gateways::http::{self, HttpSite, NodeEndpoints};
-use cellfs::gateways::lfs::LfsGateway;
+use cellfs::interfaces::git::{GitGateway, GitHost, GitRefusal, RequestedRefUpdate};
+use cellfs::interfaces::http;
+use cellfs::interfaces::http::{HttpSite, NodeEndpoints};
+use cellfs::interfaces::lfs::LfsGateway;
+use cellfs::services::volumes::git_setup;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
@@ -88,7 +90,7 @@ impl GitHost for FakeGatewayHost {
         let path = self.path(volume);
         if create {
             let cellfs = &crate::harness::program();
-            repo::create(&path, cellfs).map_err(|e| GitRefusal::Failed(e.to_string()))?;
+            git_setup::create(&path, cellfs).map_err(|e| GitRefusal::Failed(e.to_string()))?;
         } else if !path.exists() {
             return Err(GitRefusal::NotFound(volume.clone()));
         }

@@ -10,9 +10,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs::base::access::AccessGrant;
 use cellfs::base::id::VolumeName;
-use cellfs::gateways::git::GitHost;
-use cellfs::gateways::http::ContentReader;
-use cellfs::gateways::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
+use cellfs::interfaces::git::GitHost;
+use cellfs::interfaces::http::ContentReader;
+use cellfs::interfaces::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
 use tempfile::TempPath;
 
 use crate::git_gateway::host::{FakeGatewayHost, TestServer};

@@ -14,8 +14,8 @@ use cellfs::base::id::{NodeId, Oid, VolumeName};
 use cellfs::base::path::VolumePath;
 use cellfs::base::retention_policy::RetentionPolicy;
 use cellfs::fs::{CallerCredentials, RenameMode, SetAttr, SetXattrMode, VolumeFs};
-use cellfs::record::model::FileKind;
-use cellfs::store::incoming;
+use cellfs::model::record::model::FileKind;
+use cellfs::storage::git::incoming;
 use cellfs::volume::chain::CommitStorage;
 use cellfs::volume::gaps::{HistoryRule, PurgeSelection};
 use cellfs::volume::inode::{InodeNumber, ROOT_INO};
@@ -730,7 +730,7 @@ fn push_ref_deletion(r: &WorkloadRun) {
 /// Repacks the repository.
 fn third(base: &Path) {
     let r = WorkloadRun::start(base);
-    cellfs::store::repack::repack(r.v.repo()).expect("rolled up");
+    cellfs::storage::git::repack::repack(r.v.repo()).expect("rolled up");
     r.v.repo().refresh();
     r.put("third", b"third", true);
     r.v.stop().expect("stopped");

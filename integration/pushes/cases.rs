@@ -2,7 +2,7 @@
 
 use cellfs::base::id::Oid;
 use cellfs::fs::RenameMode;
-use cellfs::store::objects::ObjectKind;
+use cellfs::storage::git::objects::ObjectKind;
 use cellfs::volume::inode::ROOT_INO;
 
 use crate::local_cell::{FileTexts, LocalCell, visible_refs};

@@ -11,11 +11,12 @@ use std::process::Stdio;
 
 use cellfs::base::id::Oid;
 use cellfs::base::stamp::Dot;
-use cellfs::merge::view::dot_of;
-use cellfs::record::commit::{RecordCommit, decode};
-use cellfs::record::git_commit;
-use cellfs::store::objects::ObjectKind;
-use cellfs::store::{pack, repo::BareRepo};
+use cellfs::model::merge::view::dot_of;
+use cellfs::model::record::commit::{RecordCommit, decode};
+use cellfs::model::record::git_commit;
+use cellfs::storage::git::objects::ObjectKind;
+use cellfs::storage::git::pack;
+use cellfs::storage::git::repo::BareRepo;
 use cellfs::volume::RequestedRefUpdate;
 
 use crate::harness::{git::command, rounds};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use cellfs::base::clock::now_ms;
 use cellfs::base::path::VolumePath;
 use cellfs::fs::RenameMode;
-use cellfs::record::gaps::findings::UnlistedFate;
-use cellfs::store::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs::model::record::gaps::findings::UnlistedFate;
+use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs::volume::gaps::{PurgePlan, PurgeSelection};
 use cellfs::volume::inode::ROOT_INO;
 

@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use cellfs::base::id::{FileId, Oid};
 use cellfs::base::name::EntryName;
-use cellfs::journal::JournalPatch;
-use cellfs::merge::intent::{self, EntryTarget, IntentContext};
-use cellfs::merge::visible::{VisibleEntry, list};
-use cellfs::record::RecordStore;
-use cellfs::record::cache::TrieCache;
-use cellfs::record::change::{MetadataUpdate, RecordChange};
-use cellfs::record::model::FileKind;
-use cellfs::store::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs::model::merge::intent;
+use cellfs::model::merge::intent::{EntryTarget, IntentContext};
+use cellfs::model::merge::visible::{VisibleEntry, list};
+use cellfs::model::record::RecordStore;
+use cellfs::model::record::cache::TrieCache;
+use cellfs::model::record::change::{MetadataUpdate, RecordChange};
+use cellfs::model::record::model::FileKind;
+use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs::storage::journal::JournalPatch;
 use cellfs::volume::numbers::BranchCounters;
 use cellfs::volume::view::View;
 

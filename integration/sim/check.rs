@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use cellfs::base::id::{NodeId, Oid};
 use cellfs::base::stamp::Dot;
-use cellfs::record::commit::{self, has_seen};
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::store::closure;
-use cellfs::store::objects::ObjectStore;
+use cellfs::model::record::commit;
+use cellfs::model::record::commit::has_seen;
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::storage::git::closure;
+use cellfs::storage::git::objects::ObjectStore;
 use cellfs::volume::view::HeadInfo;
 
 use super::author::{UserAction, text, tokens, tree};
@@ -166,8 +167,8 @@ pub(super) fn final_invariants(w: &SimWorld) -> Result<(), String> {
         wrote.extend(act.wrote.iter().copied());
         ended.extend(act.ended.iter().copied());
         let missing = act.blobs.iter().find(|b| {
-            let kind = cellfs::store::objects::ObjectKind::Blob;
-            !objects.contains(&cellfs::store::objects::id_of(kind, b))
+            let kind = cellfs::storage::git::objects::ObjectKind::Blob;
+            !objects.contains(&cellfs::storage::git::objects::id_of(kind, b))
         });
         // An action without effect need not leave a blob.
         if missing.is_some() && act.wrote.iter().any(|t| shown.contains(t)) {

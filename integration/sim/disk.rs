@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs::base::id::Oid;
-use cellfs::journal::JournalEntry;
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::store::incoming;
-use cellfs::store::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::storage::git::incoming;
+use cellfs::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use cellfs::storage::journal::JournalEntry;
 use cellfs::volume::VolumeResult;
 use cellfs::volume::chain::CommitStorage;
 

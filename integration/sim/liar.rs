@@ -1,11 +1,11 @@
 //! Dishonest members, which send false announcements and bad fetch responses.
 
 use cellfs::base::id::{BranchId, Oid};
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::replicator::exchange::HaveSet;
-use cellfs::store::incoming;
-use cellfs::store::objects::{GitObject, ObjectKind, id_of};
-use cellfs::store::pack;
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::network::replicator::exchange::HaveSet;
+use cellfs::storage::git::incoming;
+use cellfs::storage::git::objects::{GitObject, ObjectKind, id_of};
+use cellfs::storage::git::pack;
 
 use super::node::{signature, volume};
 use super::world::SimWorld;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use cellfs::base::id::NodeId;
-use cellfs::peers::STATE_VALUE_BYTES_MAX;
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::replicator::machine::ReplicationEvent;
+use cellfs::network::peers::STATE_VALUE_BYTES_MAX;
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::network::replicator::machine::ReplicationEvent;
 
 use super::node::SimGossipState;
 use super::world::{SimEvent, SimMessage, SimWorld};

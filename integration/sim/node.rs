@@ -9,17 +9,18 @@ use std::sync::Arc;
 use cellfs::base::id::{NodeId, Oid, VolumeName};
 use cellfs::base::limit::INLINE_PACK_BYTES_MAX;
 use cellfs::base::stamp::{Dot, Stamp};
-use cellfs::chunk::ChunkedFile;
-use cellfs::journal::{HeadRecord, JournalEntry};
-use cellfs::record::cache::TrieCache;
-use cellfs::record::model::FileKind;
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::replicator::exchange::{self, HaveSet, VerifiedHeads};
-use cellfs::replicator::machine::{
+use cellfs::model::record::cache::TrieCache;
+use cellfs::model::record::model::FileKind;
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::network::replicator::exchange;
+use cellfs::network::replicator::exchange::{HaveSet, VerifiedHeads};
+use cellfs::network::replicator::machine::{
     MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
     WantedHead,
 };
-use cellfs::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs::storage::chunk::ChunkedFile;
+use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs::storage::journal::{HeadRecord, JournalEntry};
 use cellfs::volume::chain::{
     self, CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage,
     PreparedCommit,

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use cellfs::base::id::{NodeId, Oid};
-use cellfs::replicator::HeadAnnouncement;
-use cellfs::replicator::cover::OrphanedHeads;
-use cellfs::replicator::exchange::HaveSet;
-use cellfs::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
+use cellfs::network::replicator::HeadAnnouncement;
+use cellfs::network::replicator::cover::OrphanedHeads;
+use cellfs::network::replicator::exchange::HaveSet;
+use cellfs::network::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
 use cellfs::volume::VolumeResult;
 
 use super::author::UserAction;

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::model::{FileKind, XattrName};
+use crate::model::record::model::{FileKind, XattrName};
 
 /// Attribute name of a file's access ACL.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";

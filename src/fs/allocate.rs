@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::{FsResult, VolumeFs, data};
 use crate::base::clock;
-use crate::journal::JournalPatch;
+use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber};
 use crate::volume::inode_table::CacheInvalidation;

@@ -15,8 +15,8 @@ pub use read::{PathReader, PathVisibility};
 
 use crate::base::name::SNAPSHOT_DIR_NAME;
 use crate::base::path::VolumePath;
-use crate::history::HistoryError;
-use crate::record::RecordError;
+use crate::model::history::HistoryError;
+use crate::model::record::RecordError;
 use crate::volume::error::VolumeError;
 
 /// The most entries that one request copies or deletes.

@@ -2,8 +2,8 @@
 
 use super::{FsResult, VolumeFs};
 use crate::base::id::Oid;
-use crate::journal::JournalPatch;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
+use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::CacheInvalidation;

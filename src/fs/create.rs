@@ -9,10 +9,10 @@ use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::limit::SYMLINK_BYTES_MAX;
 use crate::base::name::EntryName;
-use crate::journal::JournalPatch;
-use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
-use crate::record::model::FileKind;
+use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::record::model::FileKind;
+use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{
     ChildEntry, DirtyState, InodeAttr, InodeContent, InodeNumber, PageCacheState, SubdirCount,

@@ -2,7 +2,7 @@
 
 use super::{FsResult, InodeStat, VolumeFs};
 use crate::base::name::EntryName;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::inode::{InodeNumber, SubdirCount};
 use crate::volume::inode_table::stable_ino;
 

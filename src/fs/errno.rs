@@ -1,7 +1,7 @@
 //! The single mapping from volume errors to errno values.
 
 use crate::base::name::InvalidName;
-use crate::journal::JournalError;
+use crate::storage::journal::JournalError;
 use crate::volume::error::VolumeError;
 
 /// Returns the errno for an error.

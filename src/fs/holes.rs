@@ -11,7 +11,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use super::{FsResult, VolumeFs};
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber};
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rustix::fs::{AtFlags, CWD, FallocateFlags, SeekFrom, Timespec, Timestamps, UTIME_OMIT};
 
 use super::{AllocateMode, FsResult, InodeStat, SeekTarget, SetAttr, VolumeFs, xattr};
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::blobs::read_at;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeAttr, InodeNumber};

@@ -16,7 +16,7 @@ use super::dir::cookie;
 use super::local_files::{kind_of, to_inode_stat};
 use super::{CallerCredentials, FsResult, InodeStat, ReaddirEntry, VolumeFs, save};
 use crate::base::name::EntryName;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeNumber;
 use crate::volume::inode_table::CacheInvalidation;

@@ -16,7 +16,7 @@ use super::local_names::FolderName;
 use super::{FsResult, VolumeFs, save};
 use crate::base::clock;
 use crate::base::name::EntryName;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeAttr, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, FIRST_FRESH};

@@ -8,7 +8,7 @@ use super::{FsResult, VolumeFs, xattr};
 use crate::base::descriptors;
 use crate::base::id::Oid;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};

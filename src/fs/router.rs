@@ -14,7 +14,7 @@ use super::{
     FsResult, InodeStat, OpenAccess, OpenMode, ReaddirEntry, SeekTarget, VolumeFs, snapshot_dir,
 };
 use crate::base::name::EntryName;
-use crate::record::model::XattrName;
+use crate::model::record::model::XattrName;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeNumber;
 use crate::volume::local::{LocalParent, is_local_inode};

@@ -14,11 +14,11 @@ use crate::base::id::{FileId, Oid};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::JournalPatch;
-use crate::merge::similarity::is_text;
-use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
-use crate::record::model::FileKind;
+use crate::model::merge::similarity::is_text;
+use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::record::model::FileKind;
+use crate::storage::journal::JournalPatch;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{DirtyState, InodeAttr, InodeContent, InodeNumber, VolumeInode};
@@ -28,7 +28,7 @@ use crate::volume::overlay_file::OverlayFile;
 /// Maximum age of a file that counts as an editor's temporary file.
 pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
 /// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
-/// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`crate::merge::separate`].
+/// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`crate::model::merge::separate`].
 const RESUME_MS: u64 = 10_000;
 
 /// A removed file above this length is not merged, so continuing its identity gains nothing.

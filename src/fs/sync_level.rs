@@ -9,9 +9,10 @@ use super::{FsResult, VolumeFs};
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::driver::BYTES_MAX;
-use crate::driver::attributes::{self, FILE_NAME};
-use crate::record::model::FileKind;
+use crate::model::merge_drivers::BYTES_MAX;
+use crate::model::merge_drivers::attributes;
+use crate::model::merge_drivers::attributes::FILE_NAME;
+use crate::model::record::model::FileKind;
 use crate::volume::Volume;
 use crate::volume::inode::{InodeNumber, ROOT_INO};
 

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::{CallerCredentials, RenameMode, SetAttr, VolumeFs};
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::record::model::FileKind;
-use crate::replicator::exchange::{self, HaveSet};
-use crate::store::{closure, incoming};
+use crate::model::record::model::FileKind;
+use crate::network::replicator::exchange;
+use crate::network::replicator::exchange::HaveSet;
+use crate::storage::git::{closure, incoming};
 use crate::volume::inode::{InodeNumber, ROOT_INO};
 use crate::volume::large::NEVER;
 use crate::volume::view::HeadInfo;

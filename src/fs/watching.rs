@@ -4,7 +4,7 @@
 
 use super::{FsResult, InodeStat, VolumeFs};
 use crate::base::name::EntryName;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::inode::{InodeAttr, InodeNumber};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 use crate::volume::name_change::NameChange;

@@ -24,7 +24,7 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::listing::{ListingPage, ListingQuery};
 use crate::base::precondition::RequestConditions;
 use crate::control::wire::{LocateReport, ReplicaReport};
-use crate::gateways::api::{
+use crate::interfaces::api::{
     ApiError, ApiHost, ApiResult, ContentStore, FileAddress, FileChange, LeaderStream,
     PathContents, ProposedWrite, ReceivedBody, StoredContent, WriteReceipt,
 };

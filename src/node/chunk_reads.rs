@@ -8,12 +8,13 @@ use data_encoding::BASE64;
 
 use super::NodeInner;
 use crate::base::id::Oid;
-use crate::chunk::manifest::{self, PositionedChunk};
-use crate::chunk::store::ChunkError;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::ChunkReadRequest;
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectError, ObjectStore};
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::PositionedChunk;
+use crate::storage::chunk::store::ChunkError;
+use crate::storage::git::objects::{ObjectError, ObjectStore};
 use crate::volume::error::VolumeError;
 use crate::volume::{Volume, VolumeResult};
 

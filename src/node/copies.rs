@@ -1,5 +1,5 @@
 //! Promises between nodes to retain large files: network, disk and clock for the state machine in
-//! [`crate::copies`].
+//! [`crate::services::copies::promises::machine`].
 //!
 //! Invariants:
 //! - A promise is durable before a peer receives the promise.
@@ -32,13 +32,16 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::base::{durable, format};
-use crate::chunk::manifest::{ManifestCursor, ManifestNodeKind};
 use crate::control::failure::CommandError;
-use crate::copies::wire::{self, CopyRequest, CopyRequestKind, CopyStatus};
-use crate::copies::{CopyInput, CopyOutput, DropRefusal, PromiseMachine};
-use crate::peers::limit_silence;
-use crate::peers::{PeerNetwork, RecvStream, SendStream};
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{PeerNetwork, RecvStream, SendStream};
+use crate::services::copies::promises::machine::{
+    CopyInput, CopyOutput, DropRefusal, PromiseMachine,
+};
+use crate::services::copies::promises::wire;
+use crate::services::copies::promises::wire::{CopyRequest, CopyRequestKind, CopyStatus};
+use crate::storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::{Volume, VolumeResult};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -226,7 +229,7 @@ pub(super) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     while let Some(p) = cursor.next(&mut get)? {
         match chunks.read(&p.chunk.id) {
             Ok(Some(bytes)) if bytes.len() == p.chunk.len as usize => {}
-            Ok(_) | Err(crate::chunk::store::ChunkError::Damaged(_)) => return Ok(false),
+            Ok(_) | Err(crate::storage::chunk::store::ChunkError::Damaged(_)) => return Ok(false),
             Err(e) => return Err(e.into()),
         }
     }

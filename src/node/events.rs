@@ -25,12 +25,12 @@ use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{EventPage, EventQuery, START_CURSOR};
-use crate::events::entry::{
+use crate::network::peers::PeerEvent;
+use crate::services::events::entry::{
     CursorError, EventCursor, EventLogEntry, LoggedHeads, VolumeTransition,
 };
-use crate::events::log::{EVENT_LOG_BYTES_MAX, EventLog, EventLogError, NumberedEntry};
-use crate::events::members::MemberTracker;
-use crate::peers::PeerEvent;
+use crate::services::events::log::{EVENT_LOG_BYTES_MAX, EventLog, EventLogError, NumberedEntry};
+use crate::services::events::members::MemberTracker;
 use crate::volume::{Volume, VolumeResult};
 
 /// Without readers, commits are logged in batches of this duration.

@@ -17,13 +17,17 @@ use super::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
 use super::segments::SegmentReader;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::stamp::Dot;
-use crate::replicator::HeadAnnouncement;
-use crate::replicator::exchange::{self, ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
-use crate::replicator::machine::WantedHead;
-use crate::replicator::stream::spool::{self, FetchSpool, SpooledFetch};
-use crate::replicator::stream::{self, StreamError, StreamHeader};
-use crate::store::incoming::{self, IncomingError, QuarantinedPack};
-use crate::store::objects::{MemoryStore, ObjectError, ObjectStore};
+use crate::network::replicator::HeadAnnouncement;
+use crate::network::replicator::exchange;
+use crate::network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
+use crate::network::replicator::machine::WantedHead;
+use crate::network::replicator::stream;
+use crate::network::replicator::stream::spool;
+use crate::network::replicator::stream::spool::{FetchSpool, SpooledFetch};
+use crate::network::replicator::stream::{StreamError, StreamHeader};
+use crate::storage::git::incoming;
+use crate::storage::git::incoming::{IncomingError, QuarantinedPack};
+use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
 use crate::volume::error::VolumeError;
@@ -34,7 +38,7 @@ pub(super) enum FetchError {
     #[error("connection: {0}")]
     Io(#[from] io::Error),
     #[error("peer: {0}")]
-    Peer(#[from] crate::peers::PeersError),
+    Peer(#[from] crate::network::peers::PeersError),
     #[error("the fetch was given up")]
     GivenUp,
     #[error("the peer has none of the wanted heads")]

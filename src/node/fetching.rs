@@ -19,9 +19,9 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::wire::SyncProgress;
-use crate::peers::{RecvStream, SendStream};
-use crate::replicator::HeadAnnouncement;
-use crate::store::incoming::PackProgress;
+use crate::network::peers::{RecvStream, SendStream};
+use crate::network::replicator::HeadAnnouncement;
+use crate::storage::git::incoming::PackProgress;
 
 /// A running fetch, shared by the fetch task, the replicator task and status requests.
 #[derive(Debug)]

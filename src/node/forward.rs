@@ -18,10 +18,10 @@ use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::timeouts;
-use crate::consistency::rank_owners;
-use crate::gateways::api::LeaderStream;
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
+use crate::interfaces::api::LeaderStream;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
+use crate::services::levels::counting::rank_owners;
 
 /// The request kind of a forwarded HTTP request.
 pub(super) const KIND_FORWARD: u8 = 9;

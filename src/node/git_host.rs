@@ -13,7 +13,7 @@ use super::before_accept::WriteProposal;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
-use crate::gateways::git::{
+use crate::interfaces::git::{
     FetchVerdict, GitHost, GitRefusal, PushAdmission, RequestedRefUpdate, UploadPackRequest,
 };
 use crate::volume::{Volume, VolumeResult};

@@ -32,9 +32,11 @@ use crate::control::wire::{
     TrafficReport, TrafficRequest, TransferSource, TransferStatus, UrlRequest, VolumeGcReport,
     VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
-use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
-use crate::peers::{self, MemberState, PeerNetwork, PeersError};
-use crate::store::gc::{self, RepoSize};
+use crate::interfaces::http::{BulkConnectionHandler, NodeEndpoints};
+use crate::network::peers;
+use crate::network::peers::{MemberState, PeerNetwork, PeersError};
+use crate::storage::git::gc;
+use crate::storage::git::gc::RepoSize;
 use crate::volume::Volume;
 
 /// Lifetime of the ticket printed when a folder is mounted.
@@ -58,7 +60,7 @@ impl From<PeersError> for CommandError {
 fn has_shadowed_entry(v: &Volume) -> bool {
     let view = v.view();
     let name = crate::base::name::SNAPSHOT_DIR_NAME;
-    let found = crate::record::git_tree::find(&*view.stage, &view.tree, name);
+    let found = crate::model::record::git_tree::find(&*view.stage, &view.tree, name);
     found.is_ok_and(|e| e.is_some())
 }
 

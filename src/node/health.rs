@@ -9,7 +9,7 @@ use super::{NodeInner, traffic};
 use crate::control::failure::CommandResult;
 use crate::control::wire::HealthColor::{self, Red, Yellow};
 use crate::control::wire::{HealthReason, HealthReport};
-use crate::peers::MemberState;
+use crate::network::peers::MemberState;
 
 /// Reasons in one report.
 const REASONS_MAX: usize = 100;

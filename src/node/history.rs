@@ -23,10 +23,10 @@ use crate::control::wire::{
     RequestedResolution, ResolveRequest,
 };
 use crate::fs::history_tip;
-use crate::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
-use crate::history::{HistoryError, VolumeHistory, resolve};
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
+use crate::model::history::{HistoryError, VolumeHistory, resolve};
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::error::VolumeError;
 use crate::volume::{ChangeRequest, Volume};
 
@@ -340,7 +340,7 @@ impl NodeInner {
         let is_cut =
             events.len() < limit && events.last().is_none_or(|it| !it.what.contains(&"created"));
         let names = self.member_names();
-        let entry = |e: crate::history::file::FileHistoryEvent| {
+        let entry = |e: crate::model::history::file::FileHistoryEvent| {
             let refusal = e
                 .content
                 .and_then(|(kind, blob)| v.check_readable(kind, blob).err());

@@ -1,4 +1,4 @@
-//! Gathers the evidence for [`crate::inventory`], and lists a volume's content for the commands
+//! Gathers the evidence for [`crate::services::inventory::kinds`], and lists a volume's content for the commands
 //! that must not forget any.
 //!
 //! [`super::retention::survey`] judges all that the history, the refs, the catalog and the uploads name. [`holdings`]
@@ -28,10 +28,10 @@ use crate::base::path::VolumePath;
 use crate::base::readable::{format_bytes, format_count};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::inventory::{ContentKind, CopyHolding};
-use crate::peers::PeerEvent;
+use crate::network::peers::PeerEvent;
+use crate::services::inventory::kinds::{ContentKind, CopyHolding};
+use crate::storage::chunk::Sha256;
 use crate::volume::large_file_list::LargeFileList;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::versions::DeletedFile;

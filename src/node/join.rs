@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::join_target::JoinTarget;
+use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
+use crate::network::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
 
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -140,7 +140,7 @@ async fn join_by_code(
     let r = readiness.clone();
     let refused = Arc::new(Mutex::new(None));
     let why = refused.clone();
-    let confirm: crate::peers::ConfirmPairing = Box::new(move |code| {
+    let confirm: crate::network::peers::ConfirmPairing = Box::new(move |code| {
         Box::pin(async move {
             let asked = tokio::task::spawn_blocking(move || r.confirm(&code)).await;
             match asked {

@@ -2,7 +2,7 @@
 
 use crate::base::pasted;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::peers::InviteTicket;
+use crate::network::peers::InviteTicket;
 
 /// One value of `--join`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,14 +15,14 @@ use crate::base::{durable, text_file};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::MemberEntries;
 use crate::gossip::limits;
-use crate::peers::{MemberInfo, MemberState, PeerNetwork};
+use crate::network::peers::{MemberInfo, MemberState, PeerNetwork};
 
 /// Separates users' keys from the node's own keys in the gossiped state.
 pub(super) const ENTRY_PREFIX: &str = "kv/";
 
 const _: () = assert!(
-    ENTRY_PREFIX.len() + limits::KEY_BYTES_MAX <= crate::peers::STATE_KEY_BYTES_MAX
-        && limits::VALUE_BYTES_MAX <= crate::peers::STATE_VALUE_BYTES_MAX
+    ENTRY_PREFIX.len() + limits::KEY_BYTES_MAX <= crate::network::peers::STATE_KEY_BYTES_MAX
+        && limits::VALUE_BYTES_MAX <= crate::network::peers::STATE_VALUE_BYTES_MAX
 );
 
 /// Held from reading the file until the change is gossiped.

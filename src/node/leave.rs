@@ -9,7 +9,7 @@ use super::NodeInner;
 use super::inventory::handover;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::LAST_MEMBER;
-use crate::inventory::handover::HandoverGoal;
+use crate::services::inventory::handover::rules::HandoverGoal;
 
 const FORCE_HINT: &str = "`cellfs leave --force` lists what is lost, and leaves anyway";
 /// How long all members may stay silent about the settings, as in a short outage.

@@ -13,9 +13,9 @@ use super::git_host::GatewayBackend;
 use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAvailability};
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
-use crate::chunk::Sha256;
-use crate::gateways::http::ContentReader;
-use crate::gateways::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
+use crate::interfaces::http::ContentReader;
+use crate::interfaces::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
+use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 
 /// Hashing budget in bytes per upload batch. The client must upload the files left unverified.

@@ -8,8 +8,8 @@ use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 use crate::fs::history_tip;
-use crate::history::HistoryResult;
-use crate::history::snapshot::{SnapshotDirId, VolumeSnapshot};
+use crate::model::history::HistoryResult;
+use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
 use crate::volume::Volume;
 use crate::volume::local::LocalEntry;
 

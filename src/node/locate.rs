@@ -13,16 +13,16 @@ use super::NodeInner;
 use super::keep::rules::RetentionReason;
 use super::keep::tags;
 use crate::base::cid::Cid;
+use crate::base::config::KeepPolicy;
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
-use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PathRequest, PinReport, PinRequest,
     PlacementReport, TagsRequest,
 };
-use crate::peers::MemberState;
+use crate::network::peers::MemberState;
 use crate::volume::Volume;
 use crate::volume::paths::{LargeFileAtPath, ViewPathResolver};
 

@@ -7,8 +7,8 @@ use super::NodeInner;
 use super::keep::tags;
 use super::key_values::ENTRY_PREFIX;
 use crate::base::disk_space::DiskSpace;
-use crate::events::members::MemberSighting;
-use crate::peers::MemberState;
+use crate::network::peers::MemberState;
+use crate::services::events::members::MemberSighting;
 
 /// Gossip key for a node's [`DiskSpace`].
 const DISK_KEY: &str = "disk";

@@ -28,8 +28,8 @@ use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{CellMessage, MessageCursor, MessagePage, SendReport, SendRequest};
 use crate::gossip::limits;
-use crate::peers::limit_silence;
-use crate::peers::{MemberState, PeerNetwork, RecvStream, SendStream};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{MemberState, PeerNetwork, RecvStream, SendStream};
 
 pub(super) const KIND_MESSAGE: u8 = 13;
 /// The first bytes of flooded payloads. Heads and previews have 1 and 2.
@@ -48,7 +48,7 @@ const RECEIVERS_MAX: usize = crate::control::CONNECTIONS_MAX / 4;
 /// Messages that are still being sent to some member. Beyond that, the oldest is given up.
 const SENDING_MAX: usize = 1024;
 
-const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= crate::peers::ANNOUNCE_BYTES_MAX);
+const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= crate::network::peers::ANNOUNCE_BYTES_MAX);
 
 type ConfirmedMembers = watch::Sender<BTreeSet<NodeId>>;
 

@@ -4,7 +4,7 @@ use super::{NodeInner, replicate};
 use crate::base::metrics::MetricsPage;
 use crate::control::failure::CommandResult;
 use crate::control::wire::NodeStatus;
-use crate::gateways::http;
+use crate::interfaces::http;
 
 impl NodeInner {
     /// Returns all metrics in Prometheus' text format.

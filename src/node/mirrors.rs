@@ -21,10 +21,10 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::ref_name::{self, BRANCHES};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
-use crate::gateways::api::{ApiResult, WebhookHost};
-use crate::mirror::address::MirrorAddress;
-use crate::mirror::schedule::choose_workers;
-use crate::peers::{MemberInfo, MemberState};
+use crate::interfaces::api::{ApiResult, WebhookHost};
+use crate::network::peers::{MemberInfo, MemberState};
+use crate::services::mirrors::address::MirrorAddress;
+use crate::services::mirrors::schedule::choose_workers;
 
 /// Mirrors in a cell. Each takes up to two gossip keys.
 const MIRRORS_MAX: usize = 64;

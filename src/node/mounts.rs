@@ -9,7 +9,7 @@ use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::fuse::{FuseMount, MountError};
+use crate::interfaces::fuse::{FuseMount, MountError};
 use crate::volume::Volume;
 
 impl From<MountError> for CommandError {

@@ -29,12 +29,13 @@ use super::NodeInner;
 use super::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use crate::base::cid::Cid;
 use crate::base::id::Oid;
-use crate::chunk::Sha256;
 use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
-use crate::gateways::http::ContentReader;
-use crate::store::objects::{self, ObjectStore, id_of};
+use crate::interfaces::http::ContentReader;
+use crate::storage::chunk::Sha256;
+use crate::storage::git::objects;
+use crate::storage::git::objects::{ObjectStore, id_of};
 use crate::volume::Volume;
 
 /// Bytes per read.
@@ -115,7 +116,7 @@ fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
 /// Reads and verifies a local git object.
 fn git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<objects::GitObject>> {
     volume
-        .check_not_purged(crate::record::model::FileKind::File, *id)
+        .check_not_purged(crate::model::record::model::FileKind::File, *id)
         .map_err(CommandError::failed)?;
     let found = volume.repo().find(id).map_err(CommandError::failed)?;
     match found {

@@ -7,8 +7,8 @@ use super::events::EventQueryError;
 use super::git_host::GatewayBackend;
 use crate::base::access::AccessGrant;
 use crate::control::wire::{EventPage, EventQuery, HealthReport};
-use crate::events::entry::CursorError;
-use crate::gateways::api::{ApiError, ApiResult, EventHost, MonitoringHost};
+use crate::interfaces::api::{ApiError, ApiResult, EventHost, MonitoringHost};
+use crate::services::events::entry::CursorError;
 
 #[async_trait]
 impl EventHost for GatewayBackend {

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use super::NodeInner;
 use super::replicate::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::base::id::NodeId;
-use crate::record::commit;
-use crate::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
+use crate::model::record::commit;
+use crate::network::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
 use crate::volume::view::View;
 
 impl NodeInner {

@@ -1,4 +1,4 @@
-//! Keeps the number of copies: network, disk and clock for [`crate::placement`].
+//! Keeps the number of copies: network, disk and clock for [`crate::services::copies::placement::rules`].
 //!
 //! [`facts`] builds the layout from the settings. A [`pass`] over all [`contents`] publishes this
 //! node's claims, which [`exchange`] carries to the members, and hands the actions of the
@@ -33,10 +33,10 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::peers::PeerEvent;
-use crate::placement::AbsenceTimer;
-use crate::placement::claims::{ClaimLog, MemberClaims};
-use crate::placement::layout::CellLayout;
+use crate::network::peers::PeerEvent;
+use crate::services::copies::placement::rules::AbsenceTimer;
+use crate::services::copies::placement::rules::claims::{ClaimLog, MemberClaims};
+use crate::services::copies::placement::rules::layout::CellLayout;
 
 /// The interval for looking at the disk and at absent members.
 const IDLE_TICK: Duration = Duration::from_secs(2);

@@ -5,8 +5,8 @@
 
 use super::NodeInner;
 use crate::base::id::{NodeId, VolumeName};
-use crate::chunk::patch::PATCHES_BYTES_MAX;
-use crate::peers::ANNOUNCE_BYTES_MAX;
+use crate::network::peers::ANNOUNCE_BYTES_MAX;
+use crate::storage::chunk::patch::PATCHES_BYTES_MAX;
 use crate::volume::preview_table::FilePreview;
 
 /// The first byte of the payload. Head announcements start with 1.

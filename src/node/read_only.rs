@@ -15,8 +15,8 @@ use crate::base::id::{BranchId, NodeId, VolumeName};
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{InviteRequest, ReadOnlyTicket};
-use crate::peers::limit_silence;
-use crate::peers::{PeerNetwork, PeerRefusal, PeersError, RecvStream, SendStream};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{PeerNetwork, PeerRefusal, PeersError, RecvStream, SendStream};
 use crate::volume::Volume;
 
 /// The kind byte of the request to publish a volume.

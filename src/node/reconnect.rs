@@ -15,7 +15,9 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::peers::{MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info};
+use crate::network::peers::{
+    MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
+};
 
 /// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);

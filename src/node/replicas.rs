@@ -1,7 +1,7 @@
 //! Consistency levels on a running node: asks members to confirm writes and to name versions.
 //!
 //! [`confirm`] waits until a write is durable on enough nodes, [`versions`] brings newer versions
-//! here before a read, [`sync`] serves the command, and [`answer`] is the side of the asked member. [`crate::consistency`] does
+//! here before a read, [`sync`] serves the command, and [`answer`] is the side of the asked member. [`crate::services::levels::counting`] does
 //! the counting.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
@@ -25,7 +25,7 @@ use self::wire::{KIND_REPLICAS, ReplicaQuery};
 use super::NodeInner;
 use crate::base::id::NodeId;
 use crate::control::wire::LackingNode;
-use crate::peers::{MemberInfo, MemberState};
+use crate::network::peers::{MemberInfo, MemberState};
 
 /// Pause before a member is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -11,9 +11,10 @@ use super::NodeInner;
 use super::fetching::FetchHandle;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
-use crate::peers::{self, PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
-use crate::replicator::HeadAnnouncement;
-use crate::replicator::machine::{
+use crate::network::peers;
+use crate::network::peers::{PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
+use crate::network::replicator::HeadAnnouncement;
+use crate::network::replicator::machine::{
     MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
 };
 use crate::volume::view::{HeadInfo, View};

@@ -6,7 +6,7 @@
 //!
 //! The response to [`PeerRequestKind::GitObjects`] is `count u32 le | the requested ids that the
 //! peer has`, followed by a pack unless the count is zero. [`PeerRequestKind::ObjectStream`] has a
-//! [`crate::replicator::stream`] in place of the pack.
+//! [`crate::network::replicator::stream`] in place of the pack.
 
 use std::io::{self, Read, Write};
 
@@ -27,10 +27,10 @@ use super::retention::time_inquiry::KIND_TIME;
 use super::segments::{KIND_SEGMENT, ResponseToken};
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
-use crate::copies::wire::KIND_COPY;
-use crate::replicator::exchange::HaveSet;
-use crate::replicator::stream::ResumePoint;
-use crate::transfer::scheduler::wire::{KIND_AVAILABILITY, KIND_CHUNK, KIND_CHUNK_REST};
+use crate::network::replicator::exchange::HaveSet;
+use crate::network::replicator::stream::ResumePoint;
+use crate::network::transfer::scheduler::wire::{KIND_AVAILABILITY, KIND_CHUNK, KIND_CHUNK_REST};
+use crate::services::copies::promises::wire::KIND_COPY;
 
 const KIND_GIT_OBJECTS: u8 = 2;
 const KIND_OBJECT_STREAM: u8 = 32;

@@ -21,14 +21,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::NodeInner;
+use crate::base::config::NodeOptions;
 use crate::base::format::HANDOVER;
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
 use crate::base::sys;
-use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::restart::TAKES_OVER;
-use crate::fuse::{FuseMount, MountHandover, devices};
+use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::request_wire::frame;
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
+use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
 
 pub(super) const KIND_SEGMENT: u8 = 34;
 const SEGMENT_BYTES: u64 = 1 << 20;

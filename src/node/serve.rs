@@ -16,9 +16,9 @@ use super::{
 };
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::peers::limit_silence;
-use crate::peers::{PeerRequestHandler, RecvStream, SendStream};
-use crate::transfer;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{PeerRequestHandler, RecvStream, SendStream};
+use crate::network::transfer;
 
 /// Maximum number of requests served concurrently. Further requests wait.
 const CONCURRENT_REQUESTS: usize = 8;

@@ -25,9 +25,11 @@ use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::base::{clock, durable};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::peers::limit_silence;
-use crate::peers::{MemberInfo, MemberState, PeerEvent, PeerNetwork, RecvStream, SendStream};
-use crate::settings::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{
+    MemberInfo, MemberState, PeerEvent, PeerNetwork, RecvStream, SendStream,
+};
+use crate::services::settings::map::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
 
 /// The kind byte of an offer of settings.
 pub(super) const KIND_SETTINGS: u8 = 7;

@@ -24,18 +24,19 @@ use super::serve::PeerRequestRouter;
 use super::settings::{self, SettingsStore};
 use super::tokens::AccessTokens;
 use super::{NodeInner, VolumeName};
+use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
-use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::lock::StateLock;
 use crate::control::readiness::ReadinessReporter;
 use crate::control::server::ControlServer;
-use crate::gateways::api::ApiGateway;
-use crate::gateways::git::GitGateway;
-use crate::gateways::http::{self, HttpSite};
-use crate::gateways::lfs::LfsGateway;
-use crate::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork};
-use crate::transfer::{TransferInbox, TransferService};
+use crate::interfaces::api::ApiGateway;
+use crate::interfaces::git::GitGateway;
+use crate::interfaces::http;
+use crate::interfaces::http::HttpSite;
+use crate::interfaces::lfs::LfsGateway;
+use crate::network::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork};
+use crate::network::transfer::{TransferInbox, TransferService};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,9 +7,11 @@ use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{NewTokenRequest, TokenRequest, TokenResponse, TokenSummary};
-use crate::peers::MemberInfo;
-use crate::record::git_tree;
-use crate::settings::tokens::{TokenRecord, format_secret, hash_secret, list_tokens, token_key};
+use crate::model::record::git_tree;
+use crate::network::peers::MemberInfo;
+use crate::services::tokens::named::{
+    TokenRecord, format_secret, hash_secret, list_tokens, token_key,
+};
 
 impl NodeInner {
     pub(super) async fn handle_token_request(

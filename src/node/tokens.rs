@@ -12,7 +12,7 @@ use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::NodeId;
 use crate::base::sync::{read_lock, write_lock};
 use crate::base::{clock, durable, text_file};
-use crate::settings::tokens::{TokenHash, TokenIndex, hash_secret};
+use crate::services::tokens::named::{TokenHash, TokenIndex, hash_secret};
 
 /// The tokens that the node accepts.
 pub(super) struct AccessTokens {

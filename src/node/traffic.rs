@@ -18,7 +18,7 @@ use crate::base::sync::lock;
 use crate::base::{durable, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, TrafficRequest};
-use crate::peers::limit_silence;
+use crate::network::peers::limit_silence;
 
 const PAUSED_FILE: &str = "paused";
 /// Fetches and downloads that bring nothing for this long turn the health yellow.

@@ -17,7 +17,7 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::VolumeHostsReport;
-use crate::peers::MemberInfo;
+use crate::network::peers::MemberInfo;
 
 const SETTING_PREFIX: &str = "hosts/";
 /// How long an unknown volume waits for the settings of the member that announced it.

@@ -10,7 +10,7 @@ use crate::base::path::VolumePath;
 use crate::control::failure::CommandResult;
 use crate::control::wire::LogEntry;
 use crate::fs::history_tip;
-use crate::history::VolumeHistory;
+use crate::model::history::VolumeHistory;
 use crate::volume::Volume;
 
 /// Corrects the times of `entries`, and continues below the cut of the history up to `limit`.

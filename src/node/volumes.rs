@@ -17,8 +17,9 @@ use crate::control::wire::{ConflictReport, DefaultBranchRequest, VersionReport, 
 use crate::volume::Volume;
 
 // Each volume gossips its heads under one key. Membership and tags need keys too.
-const _: () =
-    assert!(VOLUMES_MAX + crate::gossip::limits::KEYS_MAX + 256 <= crate::peers::STATE_KEYS_MAX);
+const _: () = assert!(
+    VOLUMES_MAX + crate::gossip::limits::KEYS_MAX + 256 <= crate::network::peers::STATE_KEYS_MAX
+);
 
 impl NodeInner {
     /// Returns the volumes that could not be opened, each with a message for `cellfs status`.

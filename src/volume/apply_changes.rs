@@ -6,10 +6,11 @@ use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
-use crate::merge::view::TOKEN_TRAILER;
-use crate::record::change::RecordChange;
-use crate::store::gc::{self, RepoSize};
-use crate::store::objects::MemoryStore;
+use crate::model::merge::view::TOKEN_TRAILER;
+use crate::model::record::change::RecordChange;
+use crate::storage::git::gc;
+use crate::storage::git::gc::RepoSize;
+use crate::storage::git::objects::MemoryStore;
 use std::sync::mpsc::sync_channel;
 
 use super::error::VolumeError;

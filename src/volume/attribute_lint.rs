@@ -9,8 +9,8 @@ use gix::bstr::ByteSlice;
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::copy_number::CopyNumber;
 use crate::base::{size, text_file};
-use crate::chunk::pointer::parse_pointer;
-use crate::driver::{BYTES_MAX, NAMES};
+use crate::model::merge_drivers::{BYTES_MAX, NAMES};
+use crate::storage::chunk::pointer::parse_pointer;
 
 /// The attributes that cellfs reads.
 const ATTRIBUTES: [&str; 6] = ["merge", "large", "keep", "filter", "level", "copies"];

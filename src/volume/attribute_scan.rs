@@ -14,9 +14,10 @@ use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::text_file;
-use crate::driver::attributes::FILE_NAME;
-use crate::record::git_tree::{self, TreeEntry};
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::merge_drivers::attributes::FILE_NAME;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::TreeEntry;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 const CLONE_RULES_FILE: &str = ".gitignore";
 /// The most warnings that are reported for one volume.

@@ -23,9 +23,9 @@ use super::{Volume, VolumeResult};
 use crate::base::descriptors::{cache_capacity, open_with_eviction};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::patch;
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::patch;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// Blobs above this size are read from a cache file.
 const LARGE_BYTES: u64 = 1 << 20;

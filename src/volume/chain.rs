@@ -17,18 +17,20 @@ use super::{AuthorIdentity, VolumeResult};
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::{INLINE_PACK_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::base::stamp::Stamp;
-use crate::chunk::manifest;
-use crate::journal::{HeadRecord, JournalEntry};
-use crate::merge::{project, view as merge_view};
-use crate::record::RecordStore;
-use crate::record::cache::TrieCache;
-use crate::record::change::{self, RecordChange};
-use crate::record::commit::{self as record_commit, UnrecordedCommit};
-use crate::record::model::FileKind;
-use crate::record::state::RecordState;
-use crate::store::closure;
-use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use crate::store::pack;
+use crate::model::merge::{project, view as merge_view};
+use crate::model::record::RecordStore;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::change;
+use crate::model::record::change::RecordChange;
+use crate::model::record::commit as record_commit;
+use crate::model::record::commit::UnrecordedCommit;
+use crate::model::record::model::FileKind;
+use crate::model::record::state::RecordState;
+use crate::storage::chunk::manifest;
+use crate::storage::git::closure;
+use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::storage::git::pack;
+use crate::storage::journal::{HeadRecord, JournalEntry};
 
 /// Durable storage for commits: the journal and the object store.
 pub trait CommitStorage: Send + Sync {

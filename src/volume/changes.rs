@@ -11,12 +11,14 @@ use super::{Volume, VolumeError, VolumeResult, derive};
 use crate::base::id::{FileId, NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::ref_name;
-use crate::merge::diff;
-use crate::merge::visible::{self, EntryRole, VisibleEntry};
-use crate::record::commit::{self, has_seen, join_seen};
-use crate::record::git_commit;
-use crate::record::model::FileKind;
-use crate::store::objects::{LayeredStore, ObjectStore};
+use crate::model::merge::diff;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::commit;
+use crate::model::record::commit::{has_seen, join_seen};
+use crate::model::record::git_commit;
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::{LayeredStore, ObjectStore};
 
 /// A comparison stops after this many directories, or this many paths in moved directories.
 const COMPARED_MAX: usize = 10_000;

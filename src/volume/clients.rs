@@ -16,7 +16,7 @@ use super::{Volume, VolumeResult, commit};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
-use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 /// The longest wait of a reader for the commit of earlier writes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);

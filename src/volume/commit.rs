@@ -22,16 +22,18 @@ use super::view::{HeadInfo, View};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
-use crate::chunk::ChunkedFile;
-use crate::journal::HeadRecord;
-use crate::merge::intent::{self, IntentContext};
-use crate::merge::visible::{self, VisibleEntry};
-use crate::record::RecordStore;
-use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
-use crate::record::conflict;
-use crate::record::model::{FileKind, Record};
-use crate::record::state::RecordState;
-use crate::store::objects::{MemoryStore, ObjectStore};
+use crate::model::merge::intent;
+use crate::model::merge::intent::IntentContext;
+use crate::model::merge::visible;
+use crate::model::merge::visible::VisibleEntry;
+use crate::model::record::RecordStore;
+use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::record::conflict;
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::state::RecordState;
+use crate::storage::chunk::ChunkedFile;
+use crate::storage::git::objects::{MemoryStore, ObjectStore};
+use crate::storage::journal::HeadRecord;
 
 /// Delay in milliseconds after which a dirty file is committed even if still open.
 const OPEN_COMMIT_MS: u64 = 1_000;

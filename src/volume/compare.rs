@@ -11,8 +11,8 @@ use super::inode_table::InodeTable;
 use super::overlay_file::OverlayFile;
 use super::{Volume, VolumeResult, large, prehash};
 use crate::base::id::Oid;
-use crate::chunk::manifest;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::manifest;
 
 /// Files above this size are compared only after a pause, because the next edit often follows.
 const DELAYED_ABOVE_BYTES: u64 = 32 << 20;

@@ -30,9 +30,9 @@ use super::overlay_file::{FreezeState, OverlayFile};
 use super::{Volume, VolumeResult, prehash};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
-use crate::chunk::{ChunkedFile, Sha256, manifest};
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
+use crate::storage::chunk::{ChunkedFile, Sha256, manifest};
 
 /// Idle time after which a modified copy becomes a container.
 const CONTAIN_AFTER: Duration = match cfg!(test) {

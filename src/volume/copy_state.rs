@@ -2,7 +2,7 @@
 //!
 //! A file is *retained* once the node has had the complete content, whether written, added or
 //! fetched to keep. The content stays, even if partly damaged, until peers promise to keep a copy
-//! ([`crate::copies`]). A file is *cached* after peers have promised, or if the file is unwanted
+//! ([`crate::services::copies::promises::machine`]). A file is *cached* after peers have promised, or if the file is unwanted
 //! and was never complete locally. Cached content may be evicted at any time. The remaining files
 //! have no state: the download is in progress, or finished before the state was recorded.
 //!
@@ -24,7 +24,7 @@ use crate::base::format;
 use crate::base::id::Oid;
 use crate::base::record_file::RecordFile;
 use crate::base::sync::lock;
-use crate::store::objects::ObjectStore;
+use crate::storage::git::objects::ObjectStore;
 
 const MAGIC: &[u8; 8] = b"cellfsA1";
 const _: () = assert!(MAGIC[7] == b'0' + format::COPY_STATES);

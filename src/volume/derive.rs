@@ -8,13 +8,14 @@ use std::sync::Arc;
 use super::view::{HeadInfo, View};
 use super::{VolumeResult, dots};
 use crate::base::id::Oid;
-use crate::merge::{join, project, view as merge_view};
-use crate::record::RecordStore;
-use crate::record::cache::TrieCache;
-use crate::record::commit::{self, has_seen};
-use crate::record::git_commit;
-use crate::record::state::RecordState;
-use crate::store::objects::{MemoryStore, ObjectStore};
+use crate::model::merge::{join, project, view as merge_view};
+use crate::model::record::RecordStore;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::commit;
+use crate::model::record::commit::has_seen;
+use crate::model::record::git_commit;
+use crate::model::record::state::RecordState;
+use crate::storage::git::objects::{MemoryStore, ObjectStore};
 
 /// Returns the view of an empty frontier.
 fn empty(src: RecordStore<'_>, stage: Arc<MemoryStore>) -> VolumeResult<View> {

@@ -20,9 +20,9 @@ use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::ChunkedFile;
-use crate::journal::{JournalEntry, JournalError};
-use crate::store::objects::{GitObject, ObjectStore};
+use crate::storage::chunk::ChunkedFile;
+use crate::storage::git::objects::{GitObject, ObjectStore};
+use crate::storage::journal::{JournalEntry, JournalError};
 
 /// Commit storage that writes nothing to disk.
 struct FullDiskStorage<'a>(&'a Volume);

@@ -6,11 +6,11 @@ use std::sync::{Arc, OnceLock};
 use super::view::HeadInfo;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
-use crate::record::RecordResult;
-use crate::record::commit;
-use crate::record::draft::DotResolver;
-use crate::record::gaps::HistoryGaps;
-use crate::store::objects::ObjectStore;
+use crate::model::record::RecordResult;
+use crate::model::record::commit;
+use crate::model::record::draft::DotResolver;
+use crate::model::record::gaps::HistoryGaps;
+use crate::storage::git::objects::ObjectStore;
 
 /// Resolves dots in the history of a set of heads. A linear walk suffices, because a merge asks
 /// only to restore a value that no current record asserts.

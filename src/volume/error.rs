@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use crate::base::id::Oid;
 use crate::base::name::InvalidName;
-use crate::chunk::store::ChunkError;
-use crate::journal::JournalError;
-use crate::store::objects::ObjectError;
+use crate::storage::chunk::store::ChunkError;
+use crate::storage::git::objects::ObjectError;
+use crate::storage::journal::JournalError;
 
 /// A fetch timed out, or no peer has the content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +79,7 @@ pub enum VolumeError {
     Record(String),
     /// The records could not be read or written.
     #[error("records: {0}")]
-    Records(#[from] crate::record::RecordError),
+    Records(#[from] crate::model::record::RecordError),
     /// The chunk store failed.
     #[error("chunks: {0}")]
     Chunks(#[from] ChunkError),

@@ -14,9 +14,9 @@ use super::large::read_manifest_node;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::chunk::manifest::ManifestCursor;
-use crate::chunk::store::ChunkError;
-use crate::chunk::{ChunkId, ChunkRef, Sha256};
+use crate::storage::chunk::manifest::ManifestCursor;
+use crate::storage::chunk::store::ChunkError;
+use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
 
 /// Chunks evicted per batch. Bounds the memory used for chunk ids.
 pub(super) const BATCH_CHUNKS_MAX: usize = 1 << 20;

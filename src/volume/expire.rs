@@ -19,9 +19,9 @@ use super::{Volume, VolumeResult};
 use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, write_lock};
-use crate::chunk::{ChunkId, Sha256};
-use crate::record::model::FileKind;
-use crate::store::objects::ObjectError;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::{ChunkId, Sha256};
+use crate::storage::git::objects::ObjectError;
 
 /// After a deletion, packs are rewritten if more than this percentage of their bytes is dead.
 const DEAD_PERCENT_MAX: u64 = 5;

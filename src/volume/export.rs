@@ -29,12 +29,15 @@ use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, chain};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
-use crate::chunk::pointer::parse_pointer;
-use crate::record::gaps::HistoryGaps;
-use crate::record::{self, git_commit};
-use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore};
-use crate::store::repo::BareRepo;
+use crate::model::record;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::git_commit;
+use crate::storage::chunk::Sha256;
+use crate::storage::chunk::pointer::parse_pointer;
+use crate::storage::git::objects::{
+    MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore,
+};
+use crate::storage::git::repo::BareRepo;
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
 /// Other folder commits have one line of file names, and no file name contains a slash.

@@ -14,7 +14,7 @@ use crate::base::id::Oid;
 use crate::base::interrupt;
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::chunk::manifest::ManifestCursor;
+use crate::storage::chunk::manifest::ManifestCursor;
 
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);

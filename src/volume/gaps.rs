@@ -34,11 +34,11 @@ use super::{Volume, VolumeResult};
 use crate::base::durable;
 use crate::base::id::{BranchId, Oid};
 use crate::base::sync::lock;
-use crate::chunk::{Sha256, manifest, pointer};
-use crate::record::RecordResult;
-use crate::record::gaps::HistoryGaps;
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectKind, ObjectStore, id_of};
+use crate::model::record::RecordResult;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::{Sha256, manifest, pointer};
+use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 /// The notes that this node has pruned for.
 pub(super) const PRUNED_FILE: &str = "pruned";

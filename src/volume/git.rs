@@ -8,9 +8,9 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use crate::base::clock;
 use crate::base::stamp::Stamp;
-use crate::record::change::RecordChange;
-use crate::record::model::FileKind;
-use crate::store::objects::MemoryStore;
+use crate::model::record::change::RecordChange;
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::MemoryStore;
 
 impl VolumeWorker<'_> {
     pub(super) fn next_stamp(&self) -> (Stamp, u64) {

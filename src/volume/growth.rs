@@ -16,11 +16,11 @@ use super::name_change::NameChange;
 use super::{Volume, VolumeResult};
 use crate::base::clock;
 use crate::base::id::Oid;
-use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
-use crate::merge::similarity::is_text;
-use crate::merge::visible::{EntryRole, VisibleEntry};
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::merge::similarity::is_text;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// An append changes at most this many chunks at the end of the old version.
 const RECUT_CHUNKS_MAX: usize = 2;

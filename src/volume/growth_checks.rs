@@ -4,8 +4,8 @@ use std::collections::{HashMap, VecDeque};
 
 use super::inode::InodeNumber;
 use crate::base::id::Oid;
-use crate::chunk::ChunkRef;
-use crate::merge::visible::VisibleEntry;
+use crate::model::merge::visible::VisibleEntry;
+use crate::storage::chunk::ChunkRef;
 
 /// The open large files whose new version waits for a chunk.
 #[derive(Debug, Default)]

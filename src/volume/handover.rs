@@ -35,9 +35,9 @@ use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult, derive};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::journal::{JournalEntry, JournalError, RecoveredJournal};
-use crate::record::model::{FileKind, oid_bytes};
-use crate::store::objects::{ObjectKind, id_of};
+use crate::model::record::model::{FileKind, oid_bytes};
+use crate::storage::git::objects::{ObjectKind, id_of};
+use crate::storage::journal::{JournalEntry, JournalError, RecoveredJournal};
 
 /// Name of the handover file in the volume's directory.
 const FILE: &str = "handed";

@@ -25,8 +25,9 @@ use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::sync::lock;
-use crate::merge::visible::{self, EntryRole};
-use crate::record::model::FileKind;
+use crate::model::merge::visible;
+use crate::model::merge::visible::EntryRole;
+use crate::model::record::model::FileKind;
 
 pub(super) const LOCAL_RULES_FILE: &str = ".cellfsignore";
 static FILE_NAME: LazyLock<EntryName> =

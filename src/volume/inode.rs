@@ -11,9 +11,9 @@ use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::JournalPatch;
-use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::record::model::{FileKind, oid_bytes};
+use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::model::record::model::{FileKind, oid_bytes};
+use crate::storage::journal::JournalPatch;
 
 /// An inode number as seen by the kernel. Never reused while the node runs.
 pub type InodeNumber = u64;

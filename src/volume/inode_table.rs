@@ -27,12 +27,12 @@ use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::merge::visible::{EntryRole, VisibleEntry};
-use crate::record::cache::TrieCache;
-use crate::record::change::RecordChange;
-use crate::record::model::{FileKind, oid_bytes};
-use crate::store::objects::{ObjectKind, id_of};
-use crate::store::repo::BareRepo;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::cache::TrieCache;
+use crate::model::record::change::RecordChange;
+use crate::model::record::model::{FileKind, oid_bytes};
+use crate::storage::git::objects::{ObjectKind, id_of};
+use crate::storage::git::repo::BareRepo;
 
 /// The stores that lookups read, in addition to the inode table.
 #[derive(Debug, Clone, Copy)]
@@ -146,9 +146,9 @@ pub struct InodeTable {
     /// Counters of the current run's branch.
     pub counters: BranchCounters,
     /// The last head record in the journal.
-    pub last_committed: Option<crate::journal::HeadRecord>,
+    pub last_committed: Option<crate::storage::journal::HeadRecord>,
     /// The state that the root's attributes were read from.
-    pub root_attr_state: Option<crate::record::state::RecordState>,
+    pub root_attr_state: Option<crate::model::record::state::RecordState>,
     /// Names recently vacated by an unlink or a rename.
     pub vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.

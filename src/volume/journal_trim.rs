@@ -2,7 +2,7 @@
 
 use super::view::View;
 use super::{Volume, VolumeResult, recover};
-use crate::journal::JournalEntry;
+use crate::storage::journal::JournalEntry;
 
 impl Volume {
     /// Starts a new segment if the current one is full.

@@ -33,16 +33,19 @@ use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::base::{descriptors, sys};
-use crate::chunk::manifest::{
-    self, ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
+use crate::model::record::attributes::is_attributes_file;
+use crate::model::record::model::{FileKind, FileVersion, Record};
+use crate::model::record::trie;
+use crate::storage::chunk;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::{
+    ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
 };
-use crate::chunk::pointer::{self, POINTER_BYTES_MAX};
-use crate::chunk::store::{ChunkError, ChunkStore};
-use crate::chunk::{self, ChunkId, ChunkedFile, Sha256, cut};
-use crate::record::attributes::is_attributes_file;
-use crate::record::model::{FileKind, FileVersion, Record};
-use crate::record::trie;
-use crate::store::objects::{LayeredStore, ObjectError, ObjectKind, ObjectStore, id_of};
+use crate::storage::chunk::pointer;
+use crate::storage::chunk::pointer::POINTER_BYTES_MAX;
+use crate::storage::chunk::store::{ChunkError, ChunkStore};
+use crate::storage::chunk::{ChunkId, ChunkedFile, Sha256, cut};
+use crate::storage::git::objects::{LayeredStore, ObjectError, ObjectKind, ObjectStore, id_of};
 
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;

@@ -3,8 +3,8 @@
 use super::inode::{InodeNumber, VolumeInode};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::merge::visible::VisibleEntry;
-use crate::record::model::FileKind;
+use crate::model::merge::visible::VisibleEntry;
+use crate::model::record::model::FileKind;
 
 /// The file that a name leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

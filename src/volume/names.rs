@@ -14,11 +14,12 @@ use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupConte
 use super::preview_table::ShownPreview;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::chunk::manifest;
-use crate::merge::visible::{self, EntryRole, VisibleEntry};
-use crate::record::RecordStore;
-use crate::record::model::FileKind;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::RecordStore;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::manifest;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 impl InodeTable {
     /// Looks up the inode for a name in a directory.

@@ -24,15 +24,15 @@ use super::{AuthorIdentity, VolumeResult, derive};
 use crate::base::clock;
 use crate::base::id::{BranchId, FileId, NodeId, Oid};
 use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::chunk::{ChunkedFile, cut};
-use crate::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
-use crate::record::RecordStore;
-use crate::record::cache::TrieCache;
-use crate::record::gaps::HistoryGaps;
-use crate::record::git_commit;
-use crate::record::model::FileKind;
-use crate::store::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
-use crate::store::repo::BareRepo;
+use crate::model::record::RecordStore;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::git_commit;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::{ChunkedFile, cut};
+use crate::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use crate::storage::git::repo::BareRepo;
+use crate::storage::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
 
 /// How often a journal is read before a fault counts. A running node appends and rotates meanwhile.
 const JOURNAL_READS: usize = 3;
@@ -450,7 +450,7 @@ fn detach_lost_content(
 mod tests {
     use super::*;
     use crate::base::stamp::Stamp;
-    use crate::journal::HeadRecord;
+    use crate::storage::journal::HeadRecord;
     use crate::volume::inode_table::null_oid;
 
     #[test]

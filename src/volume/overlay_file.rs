@@ -18,7 +18,7 @@ use crate::base::descriptors::{PooledFile, open_with_eviction};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::base::sys;
-use crate::chunk::{ChunkedFile, Sha256};
+use crate::storage::chunk::{ChunkedFile, Sha256};
 
 /// A file under `overlay/` with an inode's content. See the module documentation.
 #[derive(Debug)]

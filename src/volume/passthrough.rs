@@ -33,8 +33,8 @@ use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
 use crate::base::stamp::Dot;
 use crate::base::{clock, sys};
-use crate::journal::{JournalEntry, JournalPatch};
-use crate::record::change::{PENDING_DOT, RecordChange};
+use crate::model::record::change::{PENDING_DOT, RecordChange};
+use crate::storage::journal::{JournalEntry, JournalPatch};
 
 impl InodeTable {
     /// Checks the overlay file's timestamps for passthrough writes. If the file changed, marks the

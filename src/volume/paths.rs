@@ -9,12 +9,13 @@ use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use crate::base::id::{FileId, Oid};
-use crate::driver::BYTES_MAX;
-use crate::driver::attributes::{self, FILE_NAME, GitAttributesFile};
-use crate::record::model::{FileKind, Record};
-use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, git_tree};
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::merge_drivers::BYTES_MAX;
+use crate::model::merge_drivers::attributes;
+use crate::model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore, git_tree};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// Files nested deeper than this limit are treated as having no path.
 const DEPTH_MAX: usize = 4096;

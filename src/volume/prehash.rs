@@ -28,8 +28,8 @@ use super::inode_table::{InodeTable, null_oid};
 use super::overlay_file::OverlayFile;
 use super::{Volume, VolumeResult};
 use crate::base::clock;
-use crate::chunk::{ChunkedFile, cut};
-use crate::journal::JournalPatch;
+use crate::storage::chunk::{ChunkedFile, cut};
+use crate::storage::journal::JournalPatch;
 
 /// Minimum size of a file for prehashing.
 const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };

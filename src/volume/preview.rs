@@ -16,7 +16,7 @@ use super::name_change::NameChange;
 use super::preview_table::{FilePreview, ShownPreview, previewable_version};
 use super::{Volume, VolumeResult};
 use crate::base::interrupt;
-use crate::merge::visible;
+use crate::model::merge::visible;
 
 /// The longest wait of one call, whatever the size of the file.
 const WAIT_MAX: Duration = Duration::from_secs(30);

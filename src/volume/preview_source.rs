@@ -8,8 +8,9 @@ use std::io;
 use super::inode::{InodeContent, InodeNumber};
 use super::preview_table::{FilePreview, previewable_version};
 use super::{Volume, VolumeResult};
-use crate::chunk::patch::{self, BytePatch};
-use crate::chunk::{ChunkRef, ChunkedFile, Sha256, cut, manifest};
+use crate::storage::chunk::patch;
+use crate::storage::chunk::patch::BytePatch;
+use crate::storage::chunk::{ChunkRef, ChunkedFile, Sha256, cut, manifest};
 
 /// The commit of a smaller file is quick enough on any processor.
 const PREVIEW_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 128 << 20 };

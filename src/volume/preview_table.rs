@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
-use crate::chunk::patch::{self, BytePatch};
-use crate::merge::visible::{EntryRole, VisibleEntry};
-use crate::record::model::{FileKind, oid_bytes};
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::model::{FileKind, oid_bytes};
+use crate::storage::chunk::patch;
+use crate::storage::chunk::patch::BytePatch;
 
 /// Maximum number of previews in a volume. Further changes appear with their commits.
 const PREVIEWS_MAX: usize = 64;

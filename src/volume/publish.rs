@@ -11,8 +11,8 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::merge::view::{NewContentCommit, write_content_commit};
-use crate::store::objects::{MemoryStore, ObjectStore};
+use crate::model::merge::view::{NewContentCommit, write_content_commit};
+use crate::storage::git::objects::{MemoryStore, ObjectStore};
 
 /// Minimum interval between checkpoint commits created for git clients.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);

@@ -23,10 +23,11 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use super::{RequestedRefUpdate, Volume, VolumeResult};
 use crate::base::id::Oid;
-use crate::record::change::{self, RecordChange};
-use crate::record::ref_markers::{DEFAULT, put_note};
-use crate::store::incoming;
-use crate::store::objects::MemoryStore;
+use crate::model::record::change;
+use crate::model::record::change::RecordChange;
+use crate::model::record::ref_markers::{DEFAULT, put_note};
+use crate::storage::git::incoming;
+use crate::storage::git::objects::MemoryStore;
 use import::BranchUpdate;
 
 /// The outcome of one ref update. The client shows the text of a refusal.

@@ -11,7 +11,7 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
-use crate::store::objects::ObjectStore;
+use crate::storage::git::objects::ObjectStore;
 
 impl Volume {
     /// Makes every later write and commit fail with [`VolumeError::ReadOnly`].

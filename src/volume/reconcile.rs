@@ -14,9 +14,11 @@ use super::name_change::NameChange;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::name::EntryName;
-use crate::merge::diff::{self, ChangedName};
-use crate::merge::visible::{self, EntryRole, VisibleEntry};
-use crate::store::objects::LayeredStore;
+use crate::model::merge::diff;
+use crate::model::merge::diff::ChangedName;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::storage::git::objects::LayeredStore;
 
 /// Where the difference between two views comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

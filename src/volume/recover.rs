@@ -28,13 +28,13 @@ use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::chunk::{ChunkedFile, manifest};
-use crate::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
-use crate::record::change::{MetadataUpdate, RecordChange};
-use crate::record::model::FileKind;
-use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use crate::store::repo::BareRepo;
-use crate::store::{closure, incoming};
+use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::{ChunkedFile, manifest};
+use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::storage::git::repo::BareRepo;
+use crate::storage::git::{closure, incoming};
+use crate::storage::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
 
 /// The on-disk state of the previous run, as input to [`replay`].
 #[derive(Debug)]

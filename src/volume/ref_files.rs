@@ -13,11 +13,11 @@ use super::{Volume, VolumeResult, derive};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::merge::ref_table::RefTable;
-use crate::record::commit_graph::{CommitGraph, GraphCache};
-use crate::record::draft::DotResolver;
-use crate::record::ref_markers::{PUSHED, REPLACED};
-use crate::store::objects::ObjectStore;
+use crate::model::merge::ref_table::RefTable;
+use crate::model::record::commit_graph::{CommitGraph, GraphCache};
+use crate::model::record::draft::DotResolver;
+use crate::model::record::ref_markers::{PUSHED, REPLACED};
+use crate::storage::git::objects::ObjectStore;
 
 /// What a volume remembers about its refs.
 #[derive(Debug, Default)]

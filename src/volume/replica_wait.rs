@@ -39,7 +39,7 @@ impl Volume {
                     return false;
                 };
                 // Changes of a directory can be held back together with a file that is still open.
-                let is_held = match inode.kind == crate::record::model::FileKind::Dir {
+                let is_held = match inode.kind == crate::model::record::model::FileKind::Dir {
                     true => !table.pending.is_empty(),
                     false => (table.pending.iter()).any(|it| it.change.id() == Some(inode.id())),
                 };

@@ -3,7 +3,7 @@
 use super::inode_table::InodeTable;
 use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
-use crate::record::state::RecordState;
+use crate::model::record::state::RecordState;
 
 impl Volume {
     /// Refreshes the root inode from the root's record if the view has changed.

@@ -1,4 +1,4 @@
-//! Commits the plans of [`crate::merge::separate`]: finds the files to examine, and supplies their
+//! Commits the plans of [`crate::model::merge::separate`]: finds the files to examine, and supplies their
 //! history and content.
 //!
 //! Invariant: after a merge, the separation is committed before the inode table moves, so this
@@ -13,14 +13,16 @@ use super::{Volume, VolumeResult, large};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::chunk::{ChunkRef, manifest};
-use crate::merge::intent::{IntentContext, TypedBlob};
-use crate::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
-use crate::merge::similarity::{self, WriteMethod};
-use crate::record::change::RecordChange;
-use crate::record::commit::{self as record_commit, RecordCommit, has_seen};
-use crate::record::model::{FileKind, FileLocation, FileVersion};
-use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::model::merge::intent::{IntentContext, TypedBlob};
+use crate::model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
+use crate::model::merge::similarity;
+use crate::model::merge::similarity::WriteMethod;
+use crate::model::record::change::RecordChange;
+use crate::model::record::commit as record_commit;
+use crate::model::record::commit::{RecordCommit, has_seen};
+use crate::model::record::model::{FileKind, FileLocation, FileVersion};
+use crate::storage::chunk::{ChunkRef, manifest};
+use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 /// Files are compared by their first bytes up to this length, and longer ones by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
@@ -168,7 +170,10 @@ impl VolumeEvidence<'_> {
 }
 
 impl SeparationContext for VolumeEvidence<'_> {
-    fn find_commit(&mut self, dot: Dot) -> crate::record::RecordResult<Option<RecordCommit>> {
+    fn find_commit(
+        &mut self,
+        dot: Dot,
+    ) -> crate::model::record::RecordResult<Option<RecordCommit>> {
         let objects = &*self.volume.repo;
         if let Some(id) = self.commits.get(&dot) {
             return record_commit::decode(objects, id).map(Some);

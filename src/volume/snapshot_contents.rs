@@ -11,12 +11,12 @@ use super::versions::large_contents;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
-use crate::chunk::Sha256;
-use crate::inventory::SnapshotSpan;
-use crate::record::gaps::KeptSnapshot;
-use crate::record::model::Record;
-use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, commit, trie};
+use crate::model::evidence::SnapshotSpan;
+use crate::model::record::gaps::KeptSnapshot;
+use crate::model::record::model::Record;
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore, commit, trie};
+use crate::storage::chunk::Sha256;
 
 /// A version of a large file in a snapshot.
 #[derive(Debug)]

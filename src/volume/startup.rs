@@ -9,7 +9,7 @@ use super::recover::{
 };
 use super::{Volume, VolumeResult, disk_full};
 use crate::base::clock;
-use crate::journal::RecoveredJournal;
+use crate::storage::journal::RecoveredJournal;
 
 /// Recovers a volume from the journal. On a full disk, defers the steps that need space.
 pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<()> {

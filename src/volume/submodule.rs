@@ -11,12 +11,12 @@ use super::VolumeResult;
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
 use crate::base::id::{FileId, Oid};
-use crate::journal::JournalPatch;
-use crate::merge::git_import::PATH_BIT;
-use crate::merge::visible::{VersionRef, VisibleEntry, default_mode};
-use crate::record::change::{PENDING_DOT, RecordChange};
-use crate::record::model::FileKind;
-use crate::record::{RecordStore, conflict};
+use crate::model::merge::git_import::PATH_BIT;
+use crate::model::merge::visible::{VersionRef, VisibleEntry, default_mode};
+use crate::model::record::change::{PENDING_DOT, RecordChange};
+use crate::model::record::model::FileKind;
+use crate::model::record::{RecordStore, conflict};
+use crate::storage::journal::JournalPatch;
 
 /// Maps a link's id to its directory's id, and back.
 fn partner(id: FileId) -> FileId {

@@ -15,9 +15,10 @@ use crate::base::id::FileId;
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::size;
-use crate::driver::attributes::{self, GitAttributesFile};
-use crate::record::RecordStore;
-use crate::record::change::RecordChange;
+use crate::model::merge_drivers::attributes;
+use crate::model::merge_drivers::attributes::GitAttributesFile;
+use crate::model::record::RecordStore;
+use crate::model::record::change::RecordChange;
 
 /// Files nested deeper than this limit use the volume's threshold.
 const DEPTH_MAX: usize = 4096;

@@ -14,9 +14,9 @@ use crate::base::commit_time::{ArrivingCommit, CommitTimes};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::merge::view::time_of_content;
-use crate::record::commit;
-use crate::record::git_commit::GitCommit;
+use crate::model::merge::view::time_of_content;
+use crate::model::record::commit;
+use crate::model::record::git_commit::GitCommit;
 
 /// Commits that arrive this soon after a start were made while the node was off.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);

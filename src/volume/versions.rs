@@ -22,17 +22,18 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::{durable, format, ref_name};
-use crate::chunk::{Sha256, manifest};
-use crate::inventory::ContentEvidence;
-use crate::record::cache::TrieCache;
-use crate::record::commit::{self, RecordCommit};
-use crate::record::model::{FileKind, Record};
-use crate::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
-use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, git_commit, trie};
-use crate::retention::judge::{ContentFacts, RetentionJudge, VersionLifetime};
-use crate::store::closure;
-use crate::store::objects::{ObjectError, ObjectKind, ObjectStore};
+use crate::model::evidence::ContentEvidence;
+use crate::model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
+use crate::model::record::cache::TrieCache;
+use crate::model::record::commit;
+use crate::model::record::commit::RecordCommit;
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
+use crate::storage::chunk::{Sha256, manifest};
+use crate::storage::git::closure;
+use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
 /// Cache size for trie nodes during an update.
 const NODES_BYTES_MAX: usize = 4 << 20;
@@ -42,7 +43,7 @@ const LIFETIMES_FILE: &str = "lifetimes";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ContentHistory {
     /// The manifest heads under which records have the content.
-    #[serde(with = "crate::record::gaps::oid_list")]
+    #[serde(with = "crate::model::record::gaps::oid_list")]
     pub heads: BTreeSet<Oid>,
     /// The lifetime of the content in each file.
     pub files: BTreeMap<FileId, VersionLifetime>,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::commit::{UnrecordedCommit, join_seen};
-use crate::record::state::RecordState;
-use crate::store::objects::MemoryStore;
+use crate::model::record::commit::{UnrecordedCommit, join_seen};
+use crate::model::record::state::RecordState;
+use crate::storage::git::objects::MemoryStore;
 
 /// A head: the last record commit of a branch.
 #[derive(Debug, Clone, PartialEq, Eq)]

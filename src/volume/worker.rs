@@ -19,9 +19,9 @@ use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::stamp::Dot;
-use crate::record::model::FileKind;
-use crate::store::objects::ObjectStore;
-use crate::store::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
 
 /// Polling interval for files that stay open.
 const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);

@@ -12,7 +12,7 @@ use super::{PathResult, is_reserved};
 use crate::base::listing::{ListingPage, ListingQuery, PageEntry};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::history::snapshot::SnapshotDirId;
+use crate::model::history::snapshot::SnapshotDirId;
 use crate::volume::CloneFilter;
 
 /// The fewest names per scan of a directory, so that hidden names cause few scans.

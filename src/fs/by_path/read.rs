@@ -4,9 +4,9 @@ use super::{PathResult, is_reserved};
 use crate::base::listing::EntryDescription;
 use crate::base::path::VolumePath;
 use crate::fs::history_tip;
-use crate::history::conflicts::kind_name;
-use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use crate::history::{HistoryError, VolumeHistory};
+use crate::model::history::conflicts::kind_name;
+use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::model::history::{HistoryError, VolumeHistory};
 use crate::volume::view::View;
 use crate::volume::{CloneFilter, Volume};
 

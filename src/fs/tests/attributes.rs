@@ -2,9 +2,9 @@
 
 use super::large::{TEST_THRESHOLD, bytes, kind, noise, put_bytes};
 use super::*;
-use crate::chunk::pointer::parse_pointer;
-use crate::record::git_tree;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::git_tree;
+use crate::storage::chunk::pointer::parse_pointer;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 fn pointer_of(v: &Volume, name: &str) -> Option<u64> {
     let view = v.view();

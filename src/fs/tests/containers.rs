@@ -7,7 +7,7 @@ use super::large::{
 };
 use super::*;
 use crate::fs::{OpenAccess, OpenMode};
-use crate::history::resolve::ConflictChoice;
+use crate::model::history::resolve::ConflictChoice;
 use crate::volume::overlay_file::OverlayFile;
 
 fn copy(from: &Path, to: &Path) {

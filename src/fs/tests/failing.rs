@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::base::clock;
 use crate::base::id::FileId;
-use crate::journal::{JournalEntry, JournalError};
-use crate::record::change::{MetadataUpdate, RecordChange};
-use crate::store::objects::{GitObject, MemoryStore, ObjectStore};
+use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::storage::git::objects::{GitObject, MemoryStore, ObjectStore};
+use crate::storage::journal::{JournalEntry, JournalError};
 use crate::volume::VolumeResult;
 use crate::volume::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
 

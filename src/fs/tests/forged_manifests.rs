@@ -9,10 +9,11 @@ use super::large::{
 use super::*;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::chunk::manifest::{self as list, ManifestNodeKind};
-use crate::chunk::{ChunkedFile, Sha256, cut};
-use crate::record::change::RecordChange;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::change::RecordChange;
+use crate::storage::chunk::manifest as list;
+use crate::storage::chunk::manifest::ManifestNodeKind;
+use crate::storage::chunk::{ChunkedFile, Sha256, cut};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::ChangeRequest;
 use crate::volume::error::VolumeError;
 
@@ -49,7 +50,7 @@ fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
             kind: FileKind::Large,
             blob: head,
         };
-        Ok::<_, crate::store::objects::ObjectError>(ChangeRequest {
+        Ok::<_, crate::storage::git::objects::ObjectError>(ChangeRequest {
             changes: vec![born],
             message: "forged".to_owned(),
             output: head,

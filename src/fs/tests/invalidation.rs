@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{ME, RenameMode, fs, get, pull, put, sync, tree_contents, volume, walk};
 use crate::fs::VolumeFs;
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::inode::ROOT_INO;
 use crate::volume::inode_table::CacheInvalidation;
 use crate::volume::{CacheInvalidator, Volume};

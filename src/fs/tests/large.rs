@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::random_ops::SplitMixRng;
 use super::*;
-use crate::chunk::pointer::parse_pointer;
-use crate::record::git_tree;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::git_tree;
+use crate::storage::chunk::pointer::parse_pointer;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::error::ContentUnavailable;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeContent;
@@ -529,7 +529,8 @@ fn pushed_pointer_becomes_large_file_if_content_is_local() {
     // Store the content like a git-lfs upload.
     let path = dir.path().join("uploaded");
     std::fs::write(&path, &content).unwrap();
-    let chunked_file = crate::chunk::cut::chunk_file(&std::fs::File::open(&path).unwrap()).unwrap();
+    let chunked_file =
+        crate::storage::chunk::cut::chunk_file(&std::fs::File::open(&path).unwrap()).unwrap();
     v.chunks()
         .unwrap()
         .adopt(&path, &chunked_file, true)
@@ -539,7 +540,11 @@ fn pushed_pointer_becomes_large_file_if_content_is_local() {
     };
     let pointer = text(chunked_file.sha256);
     push(&v, "big", pointer.as_bytes());
-    push(&v, "else", text(crate::chunk::Sha256([7; 32])).as_bytes());
+    push(
+        &v,
+        "else",
+        text(crate::storage::chunk::Sha256([7; 32])).as_bytes(),
+    );
     v.flush_all().unwrap();
     assert_eq!(kind(&v, "big"), FileKind::Large);
     assert!(bytes(&f, "big") == content);

@@ -7,7 +7,7 @@ use super::large::{
     LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, kind, noise, put_bytes, soon,
 };
 use super::*;
-use crate::chunk::cut;
+use crate::storage::chunk::cut;
 use crate::volume::inode::InodeContent;
 use crate::volume::overlay_file::OverlayFile;
 
@@ -60,7 +60,7 @@ fn prehash_does_not_delay_other_commits() {
 }
 
 fn git_names(v: &Volume) -> Vec<String> {
-    let all = crate::record::git_tree::read(&*v.view().stage, &v.view().tree).unwrap();
+    let all = crate::model::record::git_tree::read(&*v.view().stage, &v.view().tree).unwrap();
     let names = all.into_iter().map(|e| String::from_utf8(e.name).unwrap());
     names.collect()
 }

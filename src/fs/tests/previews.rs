@@ -4,7 +4,7 @@ use super::containers::write_at;
 use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, noise, put_bytes};
 use super::random_ops::SplitMixRng;
 use super::*;
-use crate::chunk::patch::PATCHES_BYTES_MAX;
+use crate::storage::chunk::patch::PATCHES_BYTES_MAX;
 use crate::volume::preview_table::FilePreview;
 
 /// Two nodes with the large file `big`. The author commits only on request.

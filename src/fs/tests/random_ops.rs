@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::merge::visible;
+use crate::model::merge::visible;
 use crate::volume::CacheInvalidator;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{ChildEntry, VolumeInode};

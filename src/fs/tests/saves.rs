@@ -287,7 +287,8 @@ fn save_that_reverts_the_previous_save_is_committed() {
         let view = v.view();
         let name = crate::base::name::EntryName::new("f").unwrap();
         let dirs = [crate::base::id::FileId::ROOT];
-        let shown = crate::merge::visible::lookup(v.source(&view), &view.state, &dirs, &name);
+        let shown =
+            crate::model::merge::visible::lookup(v.source(&view), &view.state, &dirs, &name);
         let blob = shown.unwrap().unwrap().blob;
         assert_eq!(f.read(ino, 0, 100).unwrap(), b"first", "round {round}");
         assert_eq!(v.repo().size(&blob).unwrap(), 5, "round {round}");

@@ -4,10 +4,10 @@ use super::*;
 use crate::base::clock;
 use crate::base::path::VolumePath;
 use crate::fs::history_tip;
-use crate::history::resolve::ConflictChoice;
-use crate::history::{HistoryError, VolumeHistory};
-use crate::record::change::RecordChange;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::history::resolve::ConflictChoice;
+use crate::model::history::{HistoryError, VolumeHistory};
+use crate::model::record::change::RecordChange;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::ChangeRequest;
 
 fn history(v: &Volume) -> VolumeHistory {
@@ -22,13 +22,13 @@ fn commit_changes(
     v: &Volume,
     make: impl FnOnce(
         &VolumeHistory,
-        &crate::history::HistoryTip,
+        &crate::model::history::HistoryTip,
         &mut dyn FnMut() -> crate::base::id::FileId,
-        &mut dyn FnMut(&Oid, Arc<Vec<u8>>) -> crate::history::HistoryResult<()>,
-    ) -> crate::history::HistoryResult<Vec<RecordChange>>
+        &mut dyn FnMut(&Oid, Arc<Vec<u8>>) -> crate::model::history::HistoryResult<()>,
+    ) -> crate::model::history::HistoryResult<Vec<RecordChange>>
     + Send
     + 'static,
-) -> crate::history::HistoryResult<Option<Oid>> {
+) -> crate::model::history::HistoryResult<Option<Oid>> {
     let h = history(v);
     let made = v.apply_changes(move |view, stage, mint| {
         let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
@@ -45,11 +45,15 @@ fn commit_changes(
     made.unwrap().map(|(_, commit)| commit)
 }
 
-pub(super) fn restore(v: &Volume, p: &str, at: &str) -> crate::history::HistoryResult<Option<Oid>> {
+pub(super) fn restore(
+    v: &Volume,
+    p: &str,
+    at: &str,
+) -> crate::model::history::HistoryResult<Option<Oid>> {
     let (p, at) = (path(p), at.to_owned());
     let past = history(v).snapshot_at(&history_tip(&v.view()), &at)?;
     commit_changes(v, move |h, now, mint, keep| {
-        let source = crate::history::restore::RestoreSource {
+        let source = crate::model::history::restore::RestoreSource {
             snapshot: &past,
             spec: &at,
             pointers: &Default::default(),
@@ -63,7 +67,7 @@ pub(super) fn resolve(
     v: &Volume,
     p: &str,
     take: ConflictChoice,
-) -> crate::history::HistoryResult<Option<Oid>> {
+) -> crate::model::history::HistoryResult<Option<Oid>> {
     let p = path(p);
     commit_changes(v, move |h, now, _, keep| h.resolve(now, &p, &take, keep))
 }

@@ -3,7 +3,7 @@
 use super::files::spool;
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
-use crate::gateways::api::{ApiError, ApiResult, FileChange, ProposedWrite, ReceivedBody};
+use crate::interfaces::api::{ApiError, ApiResult, FileChange, ProposedWrite, ReceivedBody};
 use crate::node::NodeInner;
 use crate::node::before_accept::WriteProposal;
 

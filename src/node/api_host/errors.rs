@@ -3,8 +3,8 @@
 use hyper::StatusCode;
 
 use crate::fs::by_path::PathError;
-use crate::gateways::api::ApiError;
-use crate::history::HistoryError;
+use crate::interfaces::api::ApiError;
+use crate::model::history::HistoryError;
 use crate::node::large_file_index::LargeFileIndexError;
 use crate::volume::error::VolumeError;
 

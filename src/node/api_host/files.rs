@@ -21,16 +21,16 @@ use crate::fs::by_path::{
     self, EditRequest, NewContent, PathEdit, PathError, PathReader, PathResult, PathVisibility,
 };
 use crate::fs::history_tip;
-use crate::gateways::api::{
+use crate::interfaces::api::{
     ApiError, ApiResult, FileAddress, FileChange, PathContents, ReceivedBody, StoredContent,
     WriteReceipt,
 };
-use crate::gateways::http::ContentReader;
+use crate::interfaces::http::ContentReader;
+use crate::model::record::model::FileKind;
 use crate::node::NodeInner;
 use crate::node::large_file_index::{LargeFileIndex, head_id};
 use crate::node::objects::SharedObjectBytes;
 use crate::node::replicas::wire::ReplicaClaim;
-use crate::record::model::FileKind;
 use crate::volume::Volume;
 use crate::volume::inode::InodeContent;
 

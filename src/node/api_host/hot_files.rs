@@ -11,7 +11,7 @@ use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::listing::EntryDescription;
 use crate::base::sync::lock;
 use crate::fs::by_path::PathVisibility;
-use crate::gateways::api::{FileAddress, PathContents, StoredContent};
+use crate::interfaces::api::{FileAddress, PathContents, StoredContent};
 use crate::volume::view::{HeadInfo, View};
 
 const CAPACITY_BYTES: usize = 16 << 20;

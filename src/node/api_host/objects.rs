@@ -16,13 +16,13 @@ use crate::base::consistency::ConsistencyDemand;
 use crate::base::id::VolumeName;
 use crate::base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
 use crate::base::path::VolumePath;
-use crate::chunk::Sha256;
 use crate::control::wire::{ObjectQuery, ReplicaReport};
-use crate::gateways::api::{ApiError, ApiResult, ReceivedBody, StoredContent, WriteReceipt};
+use crate::interfaces::api::{ApiError, ApiResult, ReceivedBody, StoredContent, WriteReceipt};
 use crate::node::NodeInner;
 use crate::node::objects::SharedObjectBytes;
 use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem};
+use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 
 fn not_found(id: Cid, volume: &Volume) -> ApiError {

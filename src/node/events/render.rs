@@ -14,11 +14,11 @@ use crate::control::wire::{
     CellEvent, ChangedPath, ConflictEvent, EventDetail, EventPage, EventQuery, MemberEvent,
     NewConflictCopy, VersionEvent,
 };
-use crate::events::entry::{
+use crate::node::NodeInner;
+use crate::services::events::entry::{
     EventCursor, EventLogEntry, LoggedHeads, MemberChange, VolumeTransition,
 };
-use crate::events::log::NumberedEntry;
-use crate::node::NodeInner;
+use crate::services::events::log::NumberedEntry;
 use crate::volume::changes::PathDifference;
 use crate::volume::error::VolumeError;
 use crate::volume::view::View;

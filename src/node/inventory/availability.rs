@@ -16,10 +16,10 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{HealthColor, HealthReason};
-use crate::inventory::CopyHolding;
-use crate::inventory::search::{ContentSafety, CopySearch};
+use crate::network::peers::limit_silence;
 use crate::node::NodeInner;
-use crate::peers::limit_silence;
+use crate::services::inventory::kinds::CopyHolding;
+use crate::services::inventory::search::{ContentSafety, CopySearch};
 use crate::volume::Volume;
 
 /// A search of one volume begins no further question after this time.

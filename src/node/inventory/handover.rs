@@ -24,9 +24,11 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HandoverProgress;
-use crate::inventory::CopyHolding;
-use crate::inventory::handover::{HandoverGoal, HandoverWait, PassEnd, WaitVerdict};
 use crate::node::NodeInner;
+use crate::services::inventory::handover::rules::{
+    HandoverGoal, HandoverWait, PassEnd, WaitVerdict,
+};
+use crate::services::inventory::kinds::CopyHolding;
 
 /// The pause between two passes while a command waits, and while none does.
 const PASS_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];

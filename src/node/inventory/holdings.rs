@@ -7,11 +7,11 @@ use futures::future::join_all;
 use super::wire::{self, ContentName, InventoryQuery};
 use super::{handover, own_holding};
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::chunk::Sha256;
-use crate::inventory::CopyHolding;
 use crate::node::NodeInner;
 use crate::node::copies::verify_copy;
-use crate::store::objects::ObjectStore;
+use crate::services::inventory::kinds::CopyHolding;
+use crate::storage::chunk::Sha256;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::Volume;
 
 /// The most pieces of content in one question.

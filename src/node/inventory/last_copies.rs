@@ -15,9 +15,9 @@ use super::wire::ContentName;
 use super::{InventoryItem, handover, holdings, list_survivors};
 use crate::base::{durable, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::inventory::CopyHolding;
+use crate::network::peers::MemberState;
 use crate::node::NodeInner;
-use crate::peers::MemberState;
+use crate::services::inventory::kinds::CopyHolding;
 use crate::volume::Volume;
 
 /// The pause before an incomplete search is repeated.

@@ -13,15 +13,15 @@ use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
-use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::LossReport;
-use crate::inventory::CopyHolding;
+use crate::network::peers::limit_silence;
+use crate::network::replicator::HeadAnnouncement;
 use crate::node::NodeInner;
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem, ReplicaQuery};
 use crate::node::replicate::{GOSSIP_KEY, decode_gossiped_heads};
-use crate::peers::limit_silence;
-use crate::replicator::HeadAnnouncement;
+use crate::services::inventory::kinds::CopyHolding;
+use crate::services::levels::counting::ReplicaState;
 use crate::volume::Volume;
 
 /// Lists what only `subject` has, in all volumes of the cell.

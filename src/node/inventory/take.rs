@@ -14,12 +14,12 @@ use super::wire::ContentName;
 use super::{handover, own_holding};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::inventory::CopyHolding;
+use crate::network::transfer::DownloadPurpose;
 use crate::node::NodeInner;
 use crate::node::objects::catalog::ObjectFate;
-use crate::transfer::DownloadPurpose;
+use crate::services::inventory::kinds::CopyHolding;
+use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// How long an answer waits for commits or content. The member then asks again.

@@ -18,10 +18,10 @@ use super::{InventoryItem, availability, handover, holdings, losses, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
+use crate::network::replicator::exchange::oid_to_bytes;
 use crate::node::{NodeInner, request_wire, traffic};
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
-use crate::replicator::exchange::oid_to_bytes;
 
 /// The request kind of an [`InventoryQuery`].
 pub(in crate::node) const KIND_INVENTORY: u8 = 30;

@@ -1,7 +1,7 @@
 //! Evicts unwanted large files. A file is marked as cached once peers promise to retain the file.
 //! When the cache is too large, the least recently used files are deleted.
 //!
-//! Invariants: a file is marked as cached only if [`crate::copies`] allows the drop, or if the
+//! Invariants: a file is marked as cached only if [`crate::services::copies::promises::machine`] allows the drop, or if the
 //! local copy was never complete. Only cached content is deleted. Tasks: a single task, working on
 //! blocking threads.
 
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
 use crate::node::copies::DropCopyError;
+use crate::storage::chunk::Sha256;
 use crate::volume::evict::KnownFilesFn;
 use crate::volume::{Volume, VolumeResult};
 

@@ -4,8 +4,8 @@
 //! the link once more. Threads: any that may block.
 
 use crate::base::id::Oid;
-use crate::chunk::ChunkId;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::storage::chunk::ChunkId;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::{Volume, VolumeResult};
 
 /// Enough for a blob of 4 MiB, even in chunks of the smallest size.

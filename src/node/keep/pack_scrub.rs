@@ -15,7 +15,7 @@ use crate::base::id::{Oid, VolumeName};
 use crate::base::readable::format_count;
 use crate::base::sync::lock;
 use crate::node::NodeInner;
-use crate::store::repair;
+use crate::storage::git::repair;
 use crate::volume::Volume;
 
 /// The most bytes per second that the background check reads.

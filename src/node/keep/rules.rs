@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::base::config::KeepPolicy;
 use crate::base::{durable, format};
-use crate::config::KeepPolicy;
 use crate::volume::VolumeResult;
 use crate::volume::paths::{ViewPathResolver, is_below};
 

@@ -4,7 +4,7 @@
 //! drops them, unless a rule of this node keeps them.
 //!
 //! Invariants: a wanted file is never marked as cached, and missing content is fetched. An unwanted
-//! file is dropped only if [`crate::copies`] allows the drop, or if the local copy was never
+//! file is dropped only if [`crate::services::copies::promises::machine`] allows the drop, or if the local copy was never
 //! complete. Threads: the current scan, and command handlers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -13,14 +13,14 @@ use std::time::Instant;
 
 use super::rules::{PinRules, RetentionReason};
 use super::tags;
+use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid, VolumeName};
 use crate::base::sync::lock;
-use crate::config::KeepPolicy;
 use crate::node::NodeInner;
 use crate::node::placement::contents::{ItemKind, StoredItem, StoredItems};
-use crate::placement::claims::KeepStance;
-use crate::placement::slot_of;
+use crate::services::copies::placement::rules::claims::KeepStance;
+use crate::services::copies::placement::rules::slot_of;
 use crate::volume::large::LargeFileChanges;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::versions::DeletedFile;

@@ -15,10 +15,11 @@ use super::source::ChunkedSource;
 use super::{LargeFileIndex, LargeFileIndexError, chunker, failed, head_id};
 use crate::base::durable;
 use crate::base::sha256::Sha256Hasher;
-use crate::chunk::manifest::{self, ManifestHead};
-use crate::chunk::{ChunkedFile, Sha256};
-use crate::gateways::http::ContentReader;
+use crate::interfaces::http::ContentReader;
 use crate::node::LARGE_FILE_THRESHOLD;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::ManifestHead;
+use crate::storage::chunk::{ChunkedFile, Sha256};
 use crate::volume::Volume;
 
 /// How much of a file is stored locally, in chunks and bytes.

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use crate::base::sync::lock;
-use crate::chunk::{ChunkedFile, cut};
+use crate::storage::chunk::{ChunkedFile, cut};
 
 struct ChunkingJob {
     file: File,

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use super::verify::VerifyingSource;
 use super::{LargeFileIndex, LargeFileIndexError, head_id};
 use crate::base::id::Oid;
-use crate::chunk::Sha256;
-use crate::chunk::manifest::{ManifestCursor, ManifestHead};
-use crate::gateways::http::ContentReader;
+use crate::interfaces::http::ContentReader;
+use crate::storage::chunk::Sha256;
+use crate::storage::chunk::manifest::{ManifestCursor, ManifestHead};
 
 /// Reads a large file from its container.
 struct ContainerSource {

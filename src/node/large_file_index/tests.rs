@@ -9,7 +9,7 @@ use sha2::Digest;
 
 use super::*;
 use crate::base::id::{NodeId, VolumeName};
-use crate::chunk::cut;
+use crate::storage::chunk::cut;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener};
 

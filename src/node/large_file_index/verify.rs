@@ -16,10 +16,11 @@ use bytes::Bytes;
 use super::{LargeFileIndex, LargeFileIndexError, LocalAvailability, failed, head_id};
 use crate::base::id::Oid;
 use crate::base::sha256::Sha256Hasher;
-use crate::chunk::Sha256;
-use crate::chunk::manifest::{self, ManifestHead};
-use crate::chunk::store::ChunkError;
-use crate::gateways::http::ContentReader;
+use crate::interfaces::http::ContentReader;
+use crate::storage::chunk::Sha256;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::ManifestHead;
+use crate::storage::chunk::store::ChunkError;
 
 impl LargeFileIndex {
     /// Durably indexes a manifest whose content was verified.

@@ -9,7 +9,7 @@ use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
 use crate::control::failure::CommandError;
 use crate::node::{NodeInner, settings};
-use crate::settings::CellSettings;
+use crate::services::settings::map::CellSettings;
 use crate::volume::gaps::HistoryRule;
 
 /// Returns whether the mirrors allow `asker` to cut at the commit with the stamp `point_ms`.

@@ -12,8 +12,8 @@ use std::{fs, io};
 use super::{ConfiguredMirror, MirrorReport};
 use crate::base::id::{Oid, VolumeName};
 use crate::control::wire::MirrorHold;
+use crate::network::peers::MemberState;
 use crate::node::NodeInner;
-use crate::peers::MemberState;
 use crate::volume::gaps::MirrorPosition;
 
 fn file_of(node: &NodeInner, mirror: &ConfiguredMirror) -> PathBuf {

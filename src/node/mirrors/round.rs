@@ -13,11 +13,12 @@ use crate::base::id::Oid;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::base::sync::lock;
 use crate::control::failure::CommandError;
-use crate::mirror::cut::{self, CUT_CAUSE};
-use crate::mirror::remote::{MirrorError, MirrorRemote, RemoteRefs};
 use crate::node::NodeInner;
 use crate::node::before_accept::WriteProposal;
-use crate::store::objects::ObjectStore;
+use crate::services::mirrors::cut;
+use crate::services::mirrors::cut::CUT_CAUSE;
+use crate::services::mirrors::remote::{MirrorError, MirrorRemote, RemoteRefs};
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
 
 /// A round waits this many pauses for heads that peers have announced.

@@ -13,10 +13,10 @@ use tokio_util::task::AbortOnDropHandle;
 use super::round::MirrorRound;
 use super::{ABLE_KEY, ConfiguredMirror, MirrorReport, STOPS_CUTS, positions};
 use crate::control::failure::CommandError;
-use crate::mirror::schedule::{MirrorInput, MirrorSchedule, MirrorStep};
+use crate::network::peers::{MemberState, PeerNetwork};
 use crate::node::NodeInner;
 use crate::node::keep::tags;
-use crate::peers::{MemberState, PeerNetwork};
+use crate::services::mirrors::schedule::{MirrorInput, MirrorSchedule, MirrorStep};
 
 /// How long a starting node waits to hear from the members, before it works without them.
 const START_GRACE: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ async fn serve(
     grace_end: Instant,
 ) {
     let mut changes = node.events.subscribe();
-    let is_unheard = |member: &crate::peers::MemberInfo| match member.state {
+    let is_unheard = |member: &crate::network::peers::MemberInfo| match member.state {
         MemberState::Alive => peers.state_value(member.node, tags::KEY_KEEPS).is_none(),
         _ => member.state == MemberState::Unreachable,
     };

@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 use super::ConfiguredMirror;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::MirrorChange;
-use crate::mirror::cut::{CUT_CAUSE, is_caused_by_cut};
 use crate::node::NodeInner;
+use crate::services::mirrors::cut::{CUT_CAUSE, is_caused_by_cut};
 
 /// A round that takes longer goes on, and the command says what may come of it.
 const ROUND_WAIT: Duration = Duration::from_secs(15);

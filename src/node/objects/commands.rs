@@ -7,12 +7,12 @@ use crate::base::cid::Cid;
 use crate::base::consistency::ConsistencyDemand;
 use crate::base::id::VolumeName;
 use crate::base::timeouts;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{CatalogObject, ObjectChange, ObjectPage, ObjectQuery, ReplicaReport};
+use crate::network::peers::limit_silence;
 use crate::node::NodeInner;
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem};
-use crate::peers::limit_silence;
+use crate::storage::chunk::Sha256;
 
 impl NodeInner {
     /// Copies the catalogs of the members. Returns the names of the members that did not answer.

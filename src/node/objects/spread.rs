@@ -12,20 +12,20 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::catalog::{CatalogCursor, CatalogEntry, CatalogPage, ObjectFate};
+use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::chunk::Sha256;
-use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::PeerEvent;
+use crate::network::peers::limit_silence;
 use crate::node::NodeInner;
 use crate::node::inventory::handover::is_going;
 use crate::node::large_file_index::head_id;
 use crate::node::replicas::QueryFailure;
 use crate::node::replicas::wire::ReplicaQuery;
-use crate::peers::PeerEvent;
-use crate::peers::limit_silence;
+use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// The gossip key with the end of a node's catalog.

@@ -19,14 +19,14 @@ use crate::control::wire::{
     LayoutChange, LayoutReport, ObjectQuery, PathRequest, PlacementRequest, PlannedNode, SlotReport,
 };
 use crate::fs::history_tip;
-use crate::inventory::handover::HandoverGoal;
+use crate::model::record::model::FileKind;
+use crate::network::peers::limit_silence;
 use crate::node::NodeInner;
 use crate::node::handlers::find_member;
 use crate::node::inventory::{handover, losses};
-use crate::peers::limit_silence;
-use crate::placement::NodeCondition;
-use crate::placement::layout::{CellLayout, LayoutNode, StorageRole};
-use crate::record::model::FileKind;
+use crate::services::copies::placement::rules::NodeCondition;
+use crate::services::copies::placement::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::services::inventory::handover::rules::HandoverGoal;
 use crate::volume::Volume;
 
 fn to_json(value: impl Serialize) -> CommandResult<serde_json::Value> {

@@ -8,17 +8,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::old_versions::OldVersions;
+use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
-use crate::config::KeepPolicy;
 use crate::node::NodeInner;
 use crate::node::keep::state::KeepBasis;
 use crate::node::large_file_index::head_id;
 use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::placement::claims::KeepStance;
-use crate::placement::{PlacedContent, object_slot};
+use crate::services::copies::placement::rules::claims::KeepStance;
+use crate::services::copies::placement::rules::{PlacedContent, object_slot};
+use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// Why content is stored.

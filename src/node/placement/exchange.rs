@@ -16,12 +16,12 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
 use crate::node::keep::tags;
 use crate::node::settings::{read_frame, write_frame};
 use crate::node::{NodeInner, request_wire};
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
-use crate::placement::claims::{
+use crate::services::copies::placement::rules::claims::{
     ClaimCursor, ClaimMap, ClaimPage, CopyClaim, KeepStance, MemberClaims,
 };
 

@@ -10,19 +10,21 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 
 use super::contents::StoredItem;
+use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
-use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::{MemberInfo, MemberState};
 use crate::node::NodeInner;
 use crate::node::inventory::handover::is_going;
 use crate::node::keep::state::KeepBasis;
 use crate::node::keep::tags;
-use crate::peers::{MemberInfo, MemberState};
-use crate::placement::NodeCondition;
-use crate::placement::claims::{ClaimLog, ClaimMap, ContentKey, CopyClaim, MemberClaims};
-use crate::placement::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::services::copies::placement::rules::NodeCondition;
+use crate::services::copies::placement::rules::claims::{
+    ClaimLog, ClaimMap, ContentKey, CopyClaim, MemberClaims,
+};
+use crate::services::copies::placement::rules::layout::{CellLayout, LayoutNode, StorageRole};
 
 /// The gossip key of a node's facts. Releases without layouts lack the key.
 pub(super) const FACTS_KEY: &str = "layout";

@@ -13,13 +13,13 @@ use futures::future::join_all;
 use super::contents::{ItemKind, StoredItem};
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::transfer::scheduler::DownloadPace;
+use crate::network::transfer::{DownloadPurpose, DownloadStatus};
 use crate::node::NodeInner;
 use crate::node::copies::DropTerms;
-use crate::placement::claims::{ContentKey, KeepStance};
-use crate::transfer::scheduler::DownloadPace;
-use crate::transfer::{DownloadPurpose, DownloadStatus};
+use crate::services::copies::placement::rules::claims::{ContentKey, KeepStance};
+use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// The most paced downloads. The transfer service runs 16, so new files always find a place.

@@ -9,15 +9,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::contents::{ItemKind, StoredItem, StoredItems};
+use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::config::KeepPolicy;
 use crate::node::NodeInner;
 use crate::node::keep::state::{FileRule, KeepBasis};
 use crate::node::retention::kept_versions::KeptVersion;
-use crate::placement::claims::KeepStance;
-use crate::placement::{object_slot, slot_of};
+use crate::services::copies::placement::rules::claims::KeepStance;
+use crate::services::copies::placement::rules::{object_slot, slot_of};
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::{Volume, VolumeResult};
 

@@ -12,13 +12,13 @@ use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
 use crate::base::clock;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
+use crate::model::record::state::RecordState;
 use crate::node::NodeInner;
-use crate::placement::NodeCondition;
-use crate::placement::claims::ClaimLog;
-use crate::placement::layout::CellLayout;
-use crate::placement::plan::PlacementPass;
-use crate::placement::tally::PlacementTally;
-use crate::record::state::RecordState;
+use crate::services::copies::placement::rules::NodeCondition;
+use crate::services::copies::placement::rules::claims::ClaimLog;
+use crate::services::copies::placement::rules::layout::CellLayout;
+use crate::services::copies::placement::rules::plan::PlacementPass;
+use crate::services::copies::placement::rules::tally::PlacementTally;
 use crate::volume::{Volume, VolumeResult};
 
 /// The default disk reserve is a fiftieth of the disk, and at most this.

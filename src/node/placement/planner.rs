@@ -7,9 +7,9 @@ use super::contents::{ItemKind, StoredItem};
 use super::facts::VolumePlacement;
 use super::moves::{DownloadQueue, MissingCopy, SurplusCopy};
 use crate::base::id::Oid;
-use crate::placement::claims::{ClaimMap, CopyClaim, KeepStance};
-use crate::placement::plan::{LocalCopy, PlacementAction, PlacementPass};
-use crate::placement::tally::PlacementTally;
+use crate::services::copies::placement::rules::claims::{ClaimMap, CopyClaim, KeepStance};
+use crate::services::copies::placement::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::services::copies::placement::rules::tally::PlacementTally;
 use crate::volume::Volume;
 
 /// The most drops, and downloads of each urgency, that a pass queues. Later passes queue the rest.

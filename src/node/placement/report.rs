@@ -15,9 +15,9 @@ use crate::control::wire::{
     CopiesStatus, FileTotal, LayoutEntry, LayoutPlan, SlotOwner, SlotReport,
 };
 use crate::node::NodeInner;
-use crate::placement::claims::CopyClaim;
-use crate::placement::layout::StorageRole;
-use crate::placement::tally::{ContentTotal, NodeLoad, PlacementTally};
+use crate::services::copies::placement::rules::claims::CopyClaim;
+use crate::services::copies::placement::rules::layout::StorageRole;
+use crate::services::copies::placement::rules::tally::{ContentTotal, NodeLoad, PlacementTally};
 use crate::volume::{Volume, VolumeResult};
 
 /// The rate that a plan assumes for a node without `--rebalance-rate`: about a gigabit link.

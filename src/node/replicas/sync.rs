@@ -12,7 +12,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::node::SyncObserver;
 use crate::control::wire::{ReplicaReport, SyncRequest};
 use crate::fs::history_tip;
-use crate::history::HistoryError;
+use crate::model::history::HistoryError;
 use crate::node::objects::catalog::ObjectFate;
 use crate::node::{NodeInner, inventory, local_paths};
 use crate::volume::Volume;

@@ -17,12 +17,12 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::consistency::rank_owners;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
+use crate::network::peers::MemberInfo;
+use crate::network::peers::limit_silence;
 use crate::node::NodeInner;
-use crate::peers::MemberInfo;
-use crate::peers::limit_silence;
+use crate::services::levels::counting::rank_owners;
 
 impl NodeInner {
     /// Brings the versions that `level` members have of a path into this node's view.

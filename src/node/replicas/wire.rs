@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{Oid, VolumeName};
 use crate::base::stamp::Dot;
+use crate::model::record::model::oid_bytes;
 use crate::node::objects::catalog::{CatalogCursor, CatalogEntry};
-use crate::record::model::oid_bytes;
 
 /// The request kind of a [`ReplicaQuery`].
 pub(in crate::node) const KIND_REPLICAS: u8 = 8;

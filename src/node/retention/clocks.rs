@@ -14,8 +14,8 @@ use crate::base::clock;
 use crate::base::commit_time::{ArrivalLog, CLOCK_WARNING_PREFIX};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::network::peers::PeerEvent;
 use crate::node::NodeInner;
-use crate::peers::PeerEvent;
 use crate::volume::Volume;
 
 const GOSSIP_KEY: &str = "clock";
@@ -127,7 +127,7 @@ fn describe_span(seconds: u64) -> String {
 /// Returns the warnings of `cellfs status` about clocks.
 pub(in crate::node) fn warnings(node: &NodeInner) -> Vec<String> {
     let skews = lock(&node.clock_skews).clone();
-    let describe = |member: crate::peers::MemberInfo| {
+    let describe = |member: crate::network::peers::MemberInfo| {
         let seconds = *skews.get(&member.node)?;
         Some(format!(
             "{CLOCK_WARNING_PREFIX}node {} ({}) {} {} {} the clock of this node; set both by NTP",

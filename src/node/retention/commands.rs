@@ -14,8 +14,8 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     ContentAmount, KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
 };
+use crate::model::lifetime::KeepReason;
 use crate::node::NodeInner;
-use crate::retention::judge::KeepReason;
 use crate::volume::gaps::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 

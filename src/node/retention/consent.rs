@@ -22,12 +22,12 @@ use super::survey::ContentSurvey;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
-use crate::chunk::Sha256;
 use crate::control::failure::CommandResult;
+use crate::model::lifetime::KeepReason;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
 use crate::node::{NodeInner, request_wire};
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
-use crate::retention::judge::KeepReason;
+use crate::storage::chunk::Sha256;
 
 /// The request kind of a [`ConsentRequest`].
 pub(in crate::node) const KIND_CONSENT: u8 = 11;

@@ -18,12 +18,12 @@ use crate::base::id::VolumeName;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HistoryReport;
+use crate::model::lifetime::contains;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::local_history::LocalHistory;
 use crate::node::NodeInner;
 use crate::node::mirrors::{self, positions};
-use crate::record::gaps::HistoryGaps;
-use crate::record::local_history::LocalHistory;
-use crate::retention::judge::contains;
-use crate::store::gc;
+use crate::storage::git::gc;
 use crate::volume::gaps::{CutPlan, HistoryRule};
 use crate::volume::{Volume, VolumeResult};
 

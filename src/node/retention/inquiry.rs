@@ -17,11 +17,11 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
+use crate::network::replicator::exchange::oid_to_bytes;
 use crate::node::mirrors::consent::allows_cut;
 use crate::node::{NodeInner, request_wire};
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
-use crate::replicator::exchange::oid_to_bytes;
 use crate::volume::gaps::{HistoryRule, PurgeProgress};
 
 /// The request kind of a [`RemovalInquiry`].

@@ -7,10 +7,10 @@ use super::majority;
 use crate::base::clock;
 use crate::base::id::{NodeId, Oid};
 use crate::base::retention_policy::RetentionPolicy;
+use crate::model::lifetime::{RetentionJudge, VersionVector};
+use crate::model::record::commit;
 use crate::node::NodeInner;
-use crate::record::commit;
-use crate::retention::judge::{RetentionJudge, VersionVector};
-use crate::retention::ledger::HeadIds;
+use crate::services::retention::ledger::HeadIds;
 use crate::volume::Volume;
 use crate::volume::view::View;
 

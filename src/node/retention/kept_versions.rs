@@ -10,9 +10,9 @@ use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
-use crate::inventory::{SnapshotJudge, classify};
 use crate::node::NodeInner;
+use crate::services::inventory::kinds::{SnapshotJudge, classify};
+use crate::storage::chunk::Sha256;
 use crate::volume::versions::{DeletedFile, VersionIndex};
 use crate::volume::{Volume, VolumeResult};
 

@@ -8,8 +8,8 @@ use crate::base::format;
 use crate::base::id::VolumeName;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::MemberInfo;
 use crate::node::NodeInner;
-use crate::peers::MemberInfo;
 use crate::volume::gaps::HistoryRule;
 
 /// The value of a volume's setting.

@@ -17,12 +17,12 @@ use tokio::sync::Notify;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, durable};
+use crate::model::record::commit;
+use crate::network::peers::{MemberInfo, MemberState, PeerEvent};
+use crate::network::replicator::GOSSIPED_HEADS_MAX;
 use crate::node::NodeInner;
 use crate::node::replicate::{self, decode_gossiped_heads};
-use crate::peers::{MemberInfo, MemberState, PeerEvent};
-use crate::record::commit;
-use crate::replicator::GOSSIPED_HEADS_MAX;
-use crate::retention::ledger::{HeadIds, RetentionLedger, SaveUrgency};
+use crate::services::retention::ledger::{HeadIds, RetentionLedger, SaveUrgency};
 use crate::volume::Volume;
 use crate::volume::view::View;
 

@@ -23,7 +23,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
 use crate::control::wire::{PurgeOtherPath, PurgeReport, PurgeRequest, PurgeVersionReport};
 use crate::fs::history_tip;
-use crate::history::HistoryError;
+use crate::model::history::HistoryError;
 use crate::node::NodeInner;
 use crate::volume::Volume;
 use crate::volume::gaps::{PurgePlan, PurgeProgress, PurgeSelection};

@@ -14,10 +14,10 @@ use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::timeouts;
 use crate::control::failure::CommandError;
+use crate::model::lifetime::VersionVector;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
 use crate::node::{NodeInner, request_wire};
-use crate::peers::limit_silence;
-use crate::peers::{RecvStream, SendStream};
-use crate::retention::judge::VersionVector;
 
 /// The request kind of a [`TimeInquiry`].
 pub(in crate::node) const KIND_TIME: u8 = 31;

@@ -11,14 +11,15 @@ use tokio::runtime::Handle;
 use crate::base::compression::CompressionEffort;
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
+use crate::network::peers::{PeerNetwork, SendStream};
+use crate::network::replicator::exchange;
+use crate::network::replicator::stream::SendPlan;
+use crate::network::transfer::PRIORITY_BELOW_READERS;
 use crate::node::NodeInner;
 use crate::node::request_wire::{ClosureRequest, StreamTerms};
 use crate::node::segments::SegmentSender;
-use crate::peers::{PeerNetwork, SendStream};
-use crate::replicator::exchange;
-use crate::replicator::stream::SendPlan;
-use crate::store::incoming::{self, IncomingError};
-use crate::transfer::PRIORITY_BELOW_READERS;
+use crate::storage::git::incoming;
+use crate::storage::git::incoming::IncomingError;
 use crate::volume::Volume;
 
 /// A longer response yields to the chunks for which a program waits.

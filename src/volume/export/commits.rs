@@ -13,15 +13,16 @@ use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, read_pointer};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::merge::pushed_tree::have_same_files;
-use crate::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
-use crate::merge::{escape, visible};
-use crate::record::git_commit::{self, GitCommit};
-use crate::record::model::FileKind;
-use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, commit, git_tree};
-use crate::store::objects::ObjectStore;
-use crate::store::repo::BareRepo;
+use crate::model::merge::pushed_tree::have_same_files;
+use crate::model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
+use crate::model::merge::{escape, visible};
+use crate::model::record::git_commit;
+use crate::model::record::git_commit::GitCommit;
+use crate::model::record::model::FileKind;
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore, commit, git_tree};
+use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::repo::BareRepo;
 use crate::volume::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.

@@ -12,9 +12,9 @@ use super::listing::{self, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
-use crate::merge::escape::unescape;
-use crate::record::git_commit;
-use crate::store::objects::ObjectStore;
+use crate::model::merge::escape::unescape;
+use crate::model::record::git_commit;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 

@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
-use crate::record::commit::{self, RecordCommit};
-use crate::record::{RecordResult, git_commit};
-use crate::store::objects::ObjectStore;
+use crate::model::record::commit;
+use crate::model::record::commit::RecordCommit;
+use crate::model::record::{RecordResult, git_commit};
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::view::HeadInfo;
 
 /// The length of each commit's longest path to a root commit.

@@ -9,9 +9,9 @@ use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
-use crate::chunk::pointer::parse_pointer;
-use crate::record::RecordResult;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::RecordResult;
+use crate::storage::chunk::pointer::parse_pointer;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// A directory whose import is in progress.
 struct ImportFrame {

@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::base::id::Oid;
-use crate::record::gaps::ExportSeed;
-use crate::store::objects::ObjectStore;
+use crate::model::record::gaps::ExportSeed;
+use crate::storage::git::objects::ObjectStore;
 
 /// Changes with the rules: an earlier release may have exported later commits by its own rules.
 const MAGIC: &[u8] = b"cellfsX2";

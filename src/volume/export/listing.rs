@@ -6,9 +6,10 @@ use gix::bstr::ByteSlice;
 
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
-use crate::record::git_tree::{self, GITLINK, TREE, TreeEntry};
-use crate::record::{RecordResult, conflict};
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::{GITLINK, TREE, TreeEntry};
+use crate::model::record::{RecordResult, conflict};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 pub(super) const IGNORE_FILE: &[u8] = b".gitignore";
 pub(super) const ATTRIBUTES_FILE: &[u8] = b".gitattributes";

@@ -7,12 +7,13 @@ use std::collections::{HashSet, VecDeque};
 
 use super::read_pointer;
 use crate::base::id::Oid;
-use crate::chunk::Sha256;
-use crate::record::git_tree::{self, GITLINK};
-use crate::record::{RecordResult, git_commit};
-use crate::store::closure;
-use crate::store::objects::{ObjectError, ObjectKind, ObjectStore};
-use crate::store::repo::BareRepo;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::GITLINK;
+use crate::model::record::{RecordResult, git_commit};
+use crate::storage::chunk::Sha256;
+use crate::storage::git::closure;
+use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use crate::storage::git::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk has gaps and must be discarded.
 #[derive(Debug, Default)]

@@ -20,8 +20,8 @@ use super::listing::{ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, or
 use super::text::{TextConversion, TextMode};
 use super::{generated, listing};
 use crate::base::text_file::UTF8_BOM;
-use crate::record::RecordResult;
-use crate::store::objects::ObjectStore;
+use crate::model::record::RecordResult;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::ignore::text::decode_rules;
 
 /// Paths with this attribute are exported even if `.gitignore` names them.

@@ -8,9 +8,9 @@ use super::generated::{self, FilterOverride, GeneratedLines};
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
-use crate::record::RecordResult;
-use crate::record::git_tree::FILE;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::model::record::RecordResult;
+use crate::model::record::git_tree::FILE;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// A tree of an earlier commit in both forms.
 #[derive(Clone, Copy)]

@@ -10,10 +10,11 @@ use super::reachable::ReachableObjects;
 use super::{listing, read_pointer};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
-use crate::record::{self, git_commit};
-use crate::store::closure::peeled_commit;
-use crate::store::objects::ObjectStore;
+use crate::model::record;
+use crate::model::record::git_commit;
+use crate::storage::chunk::Sha256;
+use crate::storage::git::closure::peeled_commit;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::{Volume, VolumeResult};
 
 impl Volume {

@@ -12,14 +12,18 @@ use super::purge::ActivePurge;
 use crate::base::id::{BranchId, Oid};
 use crate::base::ref_name;
 use crate::base::stamp::Dot;
-use crate::record::RecordResult;
-use crate::record::change::{self, RecordChange};
-use crate::record::commit::{self, has_seen, keep_tree};
-use crate::record::gaps::findings::UnlistedVersion;
-use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, PurgeOrder, put_note, stand_in};
-use crate::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
-use crate::record::refs;
-use crate::store::objects::{GappedStore, MemoryStore, ObjectStore, RedactedStore};
+use crate::model::record::RecordResult;
+use crate::model::record::change;
+use crate::model::record::change::RecordChange;
+use crate::model::record::commit;
+use crate::model::record::commit::{has_seen, keep_tree};
+use crate::model::record::gaps::findings::UnlistedVersion;
+use crate::model::record::gaps::{
+    CutPoint, HistoryCut, HistoryGaps, PurgeOrder, put_note, stand_in,
+};
+use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
+use crate::model::record::refs;
+use crate::storage::git::objects::{GappedStore, MemoryStore, ObjectStore, RedactedStore};
 use crate::volume::chain::PreparedCommit;
 use crate::volume::dots::HeadAncestry;
 use crate::volume::push::import::mint_content_with;

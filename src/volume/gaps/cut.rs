@@ -13,11 +13,11 @@ use super::mirrored::MirrorPosition;
 use crate::base::id::Oid;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::stamp::Stamp;
-use crate::record::commit;
-use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, KeptSnapshot, latest_points};
-use crate::record::ref_markers::CUT;
-use crate::retention::cut::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
-use crate::retention::judge::{VersionVector, contains};
+use crate::model::cut_point::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
+use crate::model::lifetime::{VersionVector, contains};
+use crate::model::record::commit;
+use crate::model::record::gaps::{CutPoint, HistoryCut, HistoryGaps, KeptSnapshot, latest_points};
+use crate::model::record::ref_markers::CUT;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -221,7 +221,7 @@ impl Volume {
         gaps: &HistoryGaps,
         record: &RecordOutline,
     ) -> VolumeResult<bool> {
-        let other_refs = |state: crate::record::state::RecordState| {
+        let other_refs = |state: crate::model::record::state::RecordState| {
             state.refs(self.source(view)).map(|mut refs| {
                 refs.0.remove(CUT);
                 refs

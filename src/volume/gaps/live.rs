@@ -7,15 +7,17 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::base::id::Oid;
-use crate::chunk::manifest;
-use crate::record::commit::{self, is_record_commit};
-use crate::record::git_tree::{self, GITLINK};
-use crate::record::model::FileKind;
-use crate::record::{RecordResult, git_commit};
-use crate::store::closure;
-use crate::store::objects::{ObjectError, ObjectGaps, ObjectKind, ObjectStore};
-use crate::store::prune::ObjectList;
-use crate::store::repo::BareRepo;
+use crate::model::record::commit;
+use crate::model::record::commit::is_record_commit;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::GITLINK;
+use crate::model::record::model::FileKind;
+use crate::model::record::{RecordResult, git_commit};
+use crate::storage::chunk::manifest;
+use crate::storage::git::closure;
+use crate::storage::git::objects::{ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use crate::storage::git::prune::ObjectList;
+use crate::storage::git::repo::BareRepo;
 
 /// Whether a walk keeps the purged blobs that it meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,16 +13,17 @@ use super::kept::{NODES_BYTES_MAX, RecordOutline, contents_of, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
-use crate::record::cache::TrieCache;
-use crate::record::commit_graph::{CommitGraph, GraphCache};
-use crate::record::gaps::{HistoryGaps, KeptSnapshot, PurgeScope};
-use crate::record::git_tree::{self, GITLINK, TREE};
-use crate::record::local_history::LocalHistory;
-use crate::record::model::Record;
-use crate::record::{RecordResult, RecordStore, commit, git_commit, trie};
-use crate::retention::cut::{commit_dates, state_before, superseded};
-use crate::store::objects::ObjectStore;
-use crate::store::repo::StoredHistory;
+use crate::model::cut_point::{commit_dates, state_before, superseded};
+use crate::model::record::cache::TrieCache;
+use crate::model::record::commit_graph::{CommitGraph, GraphCache};
+use crate::model::record::gaps::{HistoryGaps, KeptSnapshot, PurgeScope};
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::{GITLINK, TREE};
+use crate::model::record::local_history::LocalHistory;
+use crate::model::record::model::Record;
+use crate::model::record::{RecordResult, RecordStore, commit, git_commit, trie};
+use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::repo::StoredHistory;
 use crate::volume::{Volume, VolumeResult};
 
 /// The commits that a prune spares.

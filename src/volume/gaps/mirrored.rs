@@ -11,12 +11,12 @@ use std::collections::HashSet;
 
 use super::kept::RecordOutline;
 use crate::base::id::Oid;
-use crate::record::RecordResult;
-use crate::record::commit_graph::{CommitGraph, GraphCache};
-use crate::record::gaps::HistoryGaps;
-use crate::record::ref_markers::CUT;
-use crate::retention::cut::{CommitOutline, ancestry};
-use crate::store::objects::GappedStore;
+use crate::model::cut_point::{CommitOutline, ancestry};
+use crate::model::record::RecordResult;
+use crate::model::record::commit_graph::{CommitGraph, GraphCache};
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::ref_markers::CUT;
+use crate::storage::git::objects::GappedStore;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -171,9 +171,9 @@ impl Volume {
 mod tests {
     use super::*;
     use crate::base::stamp::Stamp;
-    use crate::record::git_commit::{EMAIL, GitCommit, NAME, identity};
-    use crate::record::git_tree;
-    use crate::store::objects::MemoryStore;
+    use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+    use crate::model::record::git_tree;
+    use crate::storage::git::objects::MemoryStore;
 
     /// A history in which each record exports a commit of its own, with the same parents.
     struct TestHistory {

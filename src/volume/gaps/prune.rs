@@ -19,14 +19,15 @@ use super::local_history::LocalHistoryPlan;
 use super::{PRUNED_FILE, git_blob, write_ids};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::record::change::RecordChange;
-use crate::record::gaps::HistoryGaps;
-use crate::record::local_history::LocalHistory;
-use crate::record::model::FileKind;
-use crate::record::state::{MULTI_VERSION, read_list};
-use crate::store::objects::ObjectStore;
-use crate::store::prune::{self, KeptPacks};
-use crate::store::repo::RemovalPermit;
+use crate::model::record::change::RecordChange;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::local_history::LocalHistory;
+use crate::model::record::model::FileKind;
+use crate::model::record::state::{MULTI_VERSION, read_list};
+use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::prune;
+use crate::storage::git::prune::KeptPacks;
+use crate::storage::git::repo::RemovalPermit;
 use crate::volume::error::VolumeError;
 use crate::volume::evict::KnownFilesFn;
 use crate::volume::inode::InodeContent;
@@ -280,7 +281,7 @@ impl VolumeWorker<'_> {
         self.commit(true)?;
         self.flush_held()?;
         let (volume, view) = (self.volume, self.volume.view());
-        let is_informed = |note: &crate::record::refs::RefValue| {
+        let is_informed = |note: &crate::model::record::refs::RefValue| {
             view.heads.iter().all(|head| knows(head, note.stamp.dot()))
         };
         if volume.is_waiting_for_space()

@@ -21,19 +21,20 @@ use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::sha256::Sha256Hasher;
 use crate::base::stamp::Dot;
-use crate::chunk::manifest::ManifestHead;
-use crate::chunk::{Sha256, pointer};
-use crate::merge::visible;
-use crate::record::change::RecordChange;
-use crate::record::commit_graph::{CommitGraph, GraphCache};
-use crate::record::gaps::findings::UnlistedVersion;
-use crate::record::gaps::{HistoryGaps, PurgeOrder, PurgeScope};
-use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
-use crate::record::model::{FileKind, Record};
-use crate::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
-use crate::record::state::{RecordState, link_list, read_list};
-use crate::record::{RecordResult, RecordStore};
-use crate::store::objects::{GappedStore, MemoryStore, ObjectKind, ObjectStore, id_of};
+use crate::model::merge::visible;
+use crate::model::record::change::RecordChange;
+use crate::model::record::commit_graph::{CommitGraph, GraphCache};
+use crate::model::record::gaps::findings::UnlistedVersion;
+use crate::model::record::gaps::{HistoryGaps, PurgeOrder, PurgeScope};
+use crate::model::record::git_commit;
+use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
+use crate::model::record::state::{RecordState, link_list, read_list};
+use crate::model::record::{RecordResult, RecordStore};
+use crate::storage::chunk::manifest::ManifestHead;
+use crate::storage::chunk::{Sha256, pointer};
+use crate::storage::git::objects::{GappedStore, MemoryStore, ObjectKind, ObjectStore, id_of};
 use crate::volume::chain::PreparedCommit;
 use crate::volume::push::import::apply_changes;
 use crate::volume::push::lineage::note_replaced;
@@ -534,7 +535,7 @@ fn join_tips(objs: &dyn ObjectStore, tips: Vec<Oid>) -> RecordResult<Oid> {
         (_, latest) => {
             let author = identity(NAME, EMAIL, latest.map_or(0, GitCommit::seconds));
             let tree = latest.map_or_else(
-                || crate::record::git_tree::put(objs, Vec::new()),
+                || crate::model::record::git_tree::put(objs, Vec::new()),
                 |it| Ok(it.tree),
             )?;
             let merge = GitCommit {

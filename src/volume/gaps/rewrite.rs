@@ -11,10 +11,11 @@ use super::purge::places::PlacedBlob;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::record::git_tree::{self, TreeEntry};
-use crate::record::{RecordResult, git_commit};
-use crate::store::closure;
-use crate::store::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::TreeEntry;
+use crate::model::record::{RecordResult, git_commit};
+use crate::storage::git::closure;
+use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 
 /// Headers that would be false in a rewritten commit: signatures, and the links to records.
 const DROPPED_HEADERS: [&[u8]; 5] = [b"tree ", b"parent ", b"gpgsig", b"mergetag ", b"cellfs-"];
@@ -217,8 +218,8 @@ fn without_dropped_headers(commit: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::git_tree::{FILE, TREE};
-    use crate::store::objects::MemoryStore;
+    use crate::model::record::git_tree::{FILE, TREE};
+    use crate::storage::git::objects::MemoryStore;
 
     #[test]
     fn later_commits_and_tags_lose_the_blob_and_their_signatures() {

@@ -11,7 +11,7 @@ use gix::filter::plumbing::encoding::WINDOWS_1252;
 
 use super::FILE_BYTES_MAX;
 use crate::base::text_file::{self, UTF8_BOM};
-use crate::chunk::pointer::parse_pointer;
+use crate::storage::chunk::pointer::parse_pointer;
 
 /// DOS programs end a file with Ctrl-Z.
 const END_OF_FILE: u8 = 0x1a;

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::base::durable;
 use crate::base::sync::{lock, write_lock};
-use crate::record::model::FileKind;
+use crate::model::record::model::FileKind;
 use crate::volume::VolumeResult;
 use crate::volume::inode::InodeNumber;
 

@@ -7,8 +7,8 @@
 use super::positions::join_ids;
 use crate::base::id::Oid;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
-use crate::record::ref_markers::PUSHED;
-use crate::store::objects::ObjectStore;
+use crate::model::record::ref_markers::PUSHED;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::view::View;
 use crate::volume::worker::VolumeWorker;
 use crate::volume::{Volume, VolumeResult};

@@ -5,8 +5,8 @@
 
 use crate::base::id::Oid;
 use crate::base::ref_update::FetchReport;
-use crate::record::commit_graph::CommitGraph;
-use crate::store::objects::ObjectStore;
+use crate::model::record::commit_graph::CommitGraph;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::{Volume, VolumeResult};
 
 const FILE_NAME: &str = "git-clients";

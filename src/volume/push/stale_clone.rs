@@ -6,10 +6,10 @@
 use super::RefVerdict;
 use crate::base::calendar::format_utc;
 use crate::base::id::Oid;
-use crate::merge::view::dot_of;
-use crate::record::commit::has_seen;
-use crate::record::git_commit;
-use crate::record::ref_markers::PUSHED;
+use crate::model::merge::view::dot_of;
+use crate::model::record::commit::has_seen;
+use crate::model::record::git_commit;
+use crate::model::record::ref_markers::PUSHED;
 use crate::volume::view::View;
 use crate::volume::worker::VolumeWorker;
 use crate::volume::{Volume, VolumeResult};

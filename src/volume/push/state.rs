@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::positions::ClientPositions;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
-use crate::record::commit as record_commit;
-use crate::record::gaps::HistoryGaps;
-use crate::store::objects::ObjectStore;
+use crate::model::record::commit as record_commit;
+use crate::model::record::gaps::HistoryGaps;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 

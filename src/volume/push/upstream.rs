@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::default_branch::is_undecided;
 use crate::base::id::Oid;
-use crate::store::objects::ObjectStore;
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::worker::VolumeWorker;
 use crate::volume::{Volume, VolumeResult};
 

@@ -1,6 +1,6 @@
 //! One pass of a handover: the commits of each volume, then its large content.
 //!
-//! The promises come from [`crate::copies`], like those for any dropped copy. Content stays on the
+//! The promises come from [`crate::services::copies::promises::machine`], like those for any dropped copy. Content stays on the
 //! disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
 //! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
 
@@ -22,10 +22,9 @@ use crate::base::stamp::Dot;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::inventory::handover::{
-    HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step,
-};
-use crate::inventory::{ContentKind, CopyHolding};
+use crate::network::peers::MemberInfo;
+use crate::network::replicator::GOSSIPED_HEADS_MAX;
+use crate::network::replicator::exchange::oid_to_bytes;
 use crate::node::NodeInner;
 use crate::node::copies::DropTerms;
 use crate::node::inventory::holdings::{self, BATCH_MAX, MemberHoldings};
@@ -33,9 +32,10 @@ use crate::node::inventory::take::{CommitHolding, TakeAnswer, TakeOffer};
 use crate::node::inventory::wire::{self, ContentName, InventoryQuery};
 use crate::node::inventory::{InventoryItem, describe_local_history, list_survivors};
 use crate::node::replicate::{GOSSIP_KEY, decode_gossiped_heads};
-use crate::peers::MemberInfo;
-use crate::replicator::GOSSIPED_HEADS_MAX;
-use crate::replicator::exchange::oid_to_bytes;
+use crate::services::inventory::handover::rules::{
+    HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step,
+};
+use crate::services::inventory::kinds::{ContentKind, CopyHolding};
 use crate::volume::{Volume, VolumeResult};
 
 /// The files whose versions are handed over at the same time.

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::base::limit::VOLUME_NAME_BYTES_MAX;
-use crate::chunk::manifest::ManifestNodeKind;
-use crate::chunk::{ChunkId, ChunkRef, ChunkedFile};
-use crate::store::objects::MemoryStore;
+use crate::storage::chunk::manifest::ManifestNodeKind;
+use crate::storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
+use crate::storage::git::objects::MemoryStore;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener};
 

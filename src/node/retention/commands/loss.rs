@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use crate::base::clock;
-use crate::chunk::manifest;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::PolicyLoss;
+use crate::model::lifetime::KeepReason;
+use crate::model::record::gaps::KeptSnapshot;
 use crate::node::NodeInner;
 use crate::node::retention::policy::PolicySetting;
-use crate::record::gaps::KeptSnapshot;
-use crate::retention::judge::KeepReason;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::storage::chunk::manifest;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::gaps::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use super::small_objects::{self, ObjectSearch};
 use crate::base::id::Oid;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::inventory::ContentKind;
+use crate::model::record::gaps::PurgeOrder;
+use crate::model::record::refs::RefValue;
 use crate::node::NodeInner;
 use crate::node::objects::catalog::ObjectFate;
 use crate::node::retention::survey::SurveyedContent;
-use crate::record::gaps::PurgeOrder;
-use crate::record::refs::RefValue;
-use crate::store::objects::{ObjectKind, id_of};
+use crate::services::inventory::kinds::ContentKind;
+use crate::storage::chunk::Sha256;
+use crate::storage::git::objects::{ObjectKind, id_of};
 use crate::volume::expire::ExpiryOrder;
 use crate::volume::{Volume, VolumeResult};
 

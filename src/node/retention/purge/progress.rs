@@ -14,14 +14,14 @@ use super::{COMPLETION_TIMEOUT, LISTED_MAX, NAMED_MAX, erase};
 use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
-use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::gaps::findings::{UnlistedFate, UnlistedVersion};
+use crate::network::replicator::exchange::oid_to_bytes;
 use crate::node::NodeInner;
 use crate::node::retention::inquiry::PurgeList;
-use crate::record::gaps::HistoryGaps;
-use crate::record::gaps::findings::{UnlistedFate, UnlistedVersion};
-use crate::replicator::exchange::oid_to_bytes;
+use crate::storage::chunk::Sha256;
 use crate::volume::gaps::PurgeProgress;
 use crate::volume::{Volume, VolumeResult};
 

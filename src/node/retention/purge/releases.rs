@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use crate::base::durable;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::{MemberInfo, MemberState};
 use crate::node::NodeInner;
 use crate::node::member_state::VERSION_KEY;
-use crate::peers::{MemberInfo, MemberState};
 use crate::volume::Volume;
 
 /// Both earlier releases report this version.

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex};
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
 use crate::base::sync::lock;
-use crate::chunk::Sha256;
+use crate::model::record::gaps::{HistoryGaps, PurgeOrder};
+use crate::model::record::refs::RefValue;
 use crate::node::NodeInner;
 use crate::node::objects::catalog::{CatalogCursor, CatalogEntry, ObjectFate};
-use crate::record::gaps::{HistoryGaps, PurgeOrder};
-use crate::record::refs::RefValue;
+use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// The git id of each object that has been read, by the object's SHA-256.

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::record::git_tree::{self, GITLINK};
-use crate::record::{RecordResult, conflict, git_commit};
-use crate::store::objects::ObjectStore;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::GITLINK;
+use crate::model::record::{RecordResult, conflict, git_commit};
+use crate::storage::git::objects::ObjectStore;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -156,7 +157,7 @@ impl Volume {
     ) -> VolumeResult<BTreeMap<PlacedBlob, String>> {
         let (objs, mut places, mut previous) = (&*view.stage, BTreeMap::new(), None);
         for (name, entry) in &self.ref_table(view)?.visible {
-            let Some(tip) = crate::store::closure::peeled_commit(objs, entry.to)? else {
+            let Some(tip) = crate::storage::git::closure::peeled_commit(objs, entry.to)? else {
                 continue;
             };
             let tree = git_commit::read(objs, &tip)?.tree;

@@ -1,0 +1,270 @@
+//! Builds the responses for content, listings and writes.
+//!
+//! Invariant: headers hold only ids, numbers and fixed text, never a name that a user has chosen.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::{Value, json};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::error::{ApiError, ApiResult};
+use super::parameters::parse_conditions;
+use super::query::decode;
+use super::store::{StoredContent, WriteReceipt};
+use super::{ApiGateway, ApiRequest, ApiResponse};
+use crate::base::listing::ListingPage;
+use crate::base::precondition::ConditionVerdict;
+use crate::control::wire::ReplicaReport;
+use crate::interfaces::http;
+use crate::interfaces::http::{
+    ContentReader, RequestedRange, ResponseBody, build_response, requested_range, stream_range,
+};
+
+pub(super) const NODE_HEADER: HeaderName = HeaderName::from_static("cellfs-node");
+const TIMING_HEADER: HeaderName = HeaderName::from_static("server-timing");
+const REPLICAS_HEADER: HeaderName = HeaderName::from_static("cellfs-replicas");
+const VERSION_HEADER: HeaderName = HeaderName::from_static("cellfs-version");
+
+/// The most downloads of large content at once.
+pub(super) const DOWNLOADS_MAX: usize = 128;
+/// Bytes per read of large content.
+const READ_BYTES: usize = 512 << 10;
+/// The first second that an HTTP date cannot express.
+const YEAR_10000: u64 = 253_402_300_800;
+
+/// What a response says about its content.
+#[derive(Debug)]
+pub(super) struct ContentHead<'a> {
+    pub(super) etag: &'a str,
+    pub(super) modified: Option<i64>,
+    pub(super) media_type: &'static str,
+}
+
+pub(super) fn set_header(
+    response: &mut Response<ResponseBody>,
+    name: HeaderName,
+    value: impl Display,
+) {
+    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
+        response.headers_mut().append(name, value);
+    }
+}
+
+pub(super) fn set_version(response: &mut Response<ResponseBody>, version: Option<&str>) {
+    if let Some(version) = version {
+        set_header(response, VERSION_HEADER, version);
+    }
+}
+
+pub(super) fn set_replicas(response: &mut Response<ResponseBody>, report: &ReplicaReport) {
+    let replicas = format_args!("{}/{}", report.durable, report.nodes);
+    set_header(response, REPLICAS_HEADER, replicas);
+}
+
+/// Adds a duration to the header `Server-Timing`.
+pub(super) fn add_timing(response: &mut Response<ResponseBody>, name: &str, millis: f64) {
+    let earlier = response.headers_mut().remove(TIMING_HEADER);
+    let earlier = earlier.as_ref().and_then(|value| value.to_str().ok());
+    let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
+    set_header(
+        response,
+        TIMING_HEADER,
+        format_args!("{earlier}{name};dur={millis:.2}"),
+    );
+}
+
+/// Takes one of `limit` slots, or fails with 429.
+pub(super) fn take_slot(
+    slots: &Arc<Semaphore>,
+    limit: usize,
+    what: &str,
+) -> ApiResult<OwnedSemaphorePermit> {
+    slots.clone().try_acquire_owned().map_err(|_| {
+        ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            format!("the node has reached its limit of {limit} large {what} at once"),
+            "try again in a moment, or use another node",
+        )
+    })
+}
+
+impl ApiGateway {
+    /// Answers a `GET` or `HEAD` of content, with its conditions and range.
+    pub(super) async fn content_response(
+        &self,
+        request: &Parts,
+        head: ContentHead<'_>,
+        content: StoredContent,
+    ) -> ApiResponse {
+        let etag = format!("\"{}\"", head.etag);
+        let len = match &content {
+            StoredContent::Buffered(bytes) => bytes.len() as u64,
+            StoredContent::Streamed(source) => source.len(),
+        };
+        let verdict = parse_conditions(&request.headers).evaluate(Some((head.etag, head.modified)));
+        let range = requested_range((&request.method, &request.headers), &etag, len);
+        let mut response = match (verdict, range) {
+            (ConditionVerdict::Changed, _) => ApiError::new(
+                StatusCode::PRECONDITION_FAILED,
+                "the content is not the version that the request names",
+                format!("the current ETag is {etag}"),
+            )
+            .into_response(),
+            (ConditionVerdict::Unchanged, _) => {
+                build_response(StatusCode::NOT_MODIFIED, head.media_type, Bytes::new())
+            }
+            (_, RequestedRange::Unsatisfiable) => {
+                let (status, error) = (StatusCode::RANGE_NOT_SATISFIABLE, "the range has no bytes");
+                let hint = format!("the content has {len} bytes");
+                let mut response = ApiError::new(status, error, hint).into_response();
+                set_header(
+                    &mut response,
+                    header::CONTENT_RANGE,
+                    format_args!("bytes */{len}"),
+                );
+                response
+            }
+            (_, RequestedRange::All) => self.send(request, &head, content, 0..len).await?,
+            (_, RequestedRange::Part(from, to)) => {
+                let mut response = self.send(request, &head, content, from..to).await?;
+                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+                let part = format_args!("bytes {from}-{}/{len}", to - 1);
+                set_header(&mut response, header::CONTENT_RANGE, part);
+                response
+            }
+        };
+        set_header(&mut response, header::ETAG, etag);
+        let seconds = head.modified.and_then(|it| u64::try_from(it).ok());
+        if let Some(seconds) = seconds.filter(|seconds| *seconds < YEAR_10000) {
+            let time = httpdate::HttpDate::from(UNIX_EPOCH + Duration::from_secs(seconds));
+            set_header(&mut response, header::LAST_MODIFIED, time);
+        }
+        Ok(response)
+    }
+
+    async fn send(
+        &self,
+        request: &Parts,
+        head: &ContentHead<'_>,
+        content: StoredContent,
+        range: std::ops::Range<u64>,
+    ) -> ApiResponse {
+        let len = range.end - range.start;
+        let respond = |bytes| build_response(StatusCode::OK, head.media_type, bytes);
+        let mut response = match content {
+            _ if request.method == Method::HEAD || len == 0 => respond(Bytes::new()),
+            StoredContent::Buffered(bytes) => {
+                let index = |at| usize::try_from(at).unwrap_or(bytes.len());
+                respond(bytes.slice(index(range.start)..index(range.end)))
+            }
+            StoredContent::Streamed(source) => {
+                let slot = take_slot(&self.downloads, DOWNLOADS_MAX, "downloads")?;
+                let source = probe(source, range.start).await?;
+                respond(Bytes::new()).map(|_| stream_range(source, range, READ_BYTES, slot))
+            }
+        };
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_LENGTH, len.into());
+        // A page among the files must not run with the credentials that a browser has for the node.
+        for (name, value) in [
+            (header::ACCEPT_RANGES, "bytes"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::CONTENT_SECURITY_POLICY, "sandbox"),
+        ] {
+            headers.insert(name, HeaderValue::from_static(value));
+        }
+        Ok(response)
+    }
+}
+
+/// Reads the first byte, so that unavailable content fails before the response starts.
+async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn ContentReader>> {
+    let read = tokio::task::spawn_blocking(move || source.read(at, 1).map(|_| source));
+    read.await.map_err(ApiError::failed)?.map_err(|error| {
+        let hint = "start a node that has the content; `cellfs where PATH` lists the nodes";
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error, hint)
+    })
+}
+
+/// Builds the JSON of a page, with the URL of the next page of the same version.
+pub(super) fn listing_response(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
+    let last = page.entries.last().filter(|_| page.has_more);
+    let next_url = last.map(|last| {
+        let is_kept = |pair: &&str| {
+            let name = decode(pair.split('=').next().unwrap_or_default()).unwrap_or_default();
+            let is_replaced = name == b"after" || name == b"at" && page.version.is_some();
+            !pair.is_empty() && !is_replaced
+        };
+        let given = request.head.uri.query().unwrap_or_default().split('&');
+        let mut pairs: Vec<String> = given.filter(is_kept).map(str::to_owned).collect();
+        pairs.extend(page.version.iter().map(|version| format!("at={version}")));
+        let after = percent_encode(last.name.as_bytes(), NON_ALPHANUMERIC);
+        format!(
+            "{}?{}",
+            request.head.uri.path(),
+            [pairs, vec![format!("after={after}")]].concat().join("&")
+        )
+    });
+    let mut body = json!({
+        "version": page.version,
+        "next": last.map(|entry| &entry.name),
+        "next_url": next_url,
+    });
+    if request.query.flag("keys-only")? {
+        body["keys"] = json!(page.entries.iter().map(|it| &it.name).collect::<Vec<_>>());
+    } else {
+        body["entries"] = json!(page.entries);
+    }
+    let mut response = http::json(&body);
+    set_version(&mut response, page.version.as_deref());
+    Ok(response)
+}
+
+/// Answers a write. `body` holds the fields that name what was written.
+pub(super) fn receipt_response(receipt: &WriteReceipt, mut body: Value) -> Response<ResponseBody> {
+    let report = &receipt.replicas;
+    body["etag"] = json!(receipt.etag);
+    body["version"] = json!(receipt.version);
+    body["replicas"] = json!(report);
+    let status = match (report.reached, receipt.is_created) {
+        (true, true) => StatusCode::CREATED,
+        (true, false) => StatusCode::OK,
+        (false, _) => {
+            body["error"] = report.describe_shortfall().into();
+            let lacking = report.describe_lacking();
+            body["hint"] =
+                format!("{lacking}; nothing is rolled back, and repeating is safe").into();
+            StatusCode::GATEWAY_TIMEOUT
+        }
+    };
+    let mut response = build_response(status, "application/json", format!("{body}\n"));
+    if let Some(etag) = &receipt.etag {
+        set_header(&mut response, header::ETAG, format_args!("\"{etag}\""));
+    }
+    set_version(&mut response, receipt.version.as_deref());
+    set_replicas(&mut response, report);
+    let waited = receipt.waited.as_secs_f64() * 1e3;
+    add_timing(&mut response, "replicate", waited);
+    response
+}
+
+/// Answers a read for which too few members have answered.
+pub(super) fn stale_read_response(report: &ReplicaReport) -> Response<ResponseBody> {
+    let (answered, nodes, required) = (report.durable, report.nodes, report.required);
+    let error =
+        format!("the versions of {answered} of {nodes} nodes are here; the level needs {required}");
+    let hint = format!(
+        "{}; consistency=lazy reads this node alone",
+        report.describe_lacking()
+    );
+    let mut response = ApiError::new(StatusCode::GATEWAY_TIMEOUT, error, hint).into_response();
+    set_replicas(&mut response, report);
+    response
+}

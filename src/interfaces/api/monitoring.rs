@@ -1,0 +1,69 @@
+//! `GET /v1/health` and `GET /metrics`. Like `/v1/status`, both need no token on loopback.
+
+use async_trait::async_trait;
+use hyper::{Method, StatusCode};
+
+use super::{ApiError, ApiGateway, ApiRequest, ApiResponse, ApiResult};
+use crate::control::wire::{HealthColor, HealthReport};
+use crate::interfaces::http::{build_response, host_is_localhost_or_ip};
+
+/// The node operations needed for monitoring.
+#[async_trait]
+pub trait MonitoringHost: Send + Sync + 'static {
+    /// Returns the node's health.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    async fn health(&self) -> ApiResult<HealthReport>;
+
+    /// Returns the metrics in Prometheus' text format.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    async fn metrics(&self) -> ApiResult<String>;
+}
+
+/// Returns a method as a label. Clients can invent methods, and must not add series that way.
+pub(super) fn method_label(method: &Method) -> &'static str {
+    let mut known = ["GET", "HEAD", "PUT", "POST", "DELETE"].into_iter();
+    known.find(|name| method == name).unwrap_or("other")
+}
+
+impl ApiGateway {
+    fn authorize_monitoring(&self, request: &ApiRequest) -> ApiResult<()> {
+        let is_open = request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers);
+        // A scoped token is refused on loopback too, where a proxy may pass it on.
+        let grant = match self.authorize(request) {
+            Err(_) if is_open => return Ok(()),
+            grant => grant?,
+        };
+        if !grant.is_unscoped() {
+            return Err(ApiError::forbidden(
+                "the answer describes the whole node, and the token covers only a part",
+                "create a token with `cellfs token create NAME --all-volumes`",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn report_health(&self, request: &ApiRequest) -> ApiResponse {
+        self.authorize_monitoring(request)?;
+        let report = self.host.health().await?;
+        // A yellow node still serves, so a load balancer must keep it.
+        let status = match report.status {
+            HealthColor::Green | HealthColor::Yellow => StatusCode::OK,
+            HealthColor::Red => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        let json = serde_json::to_string(&report).map_err(ApiError::failed)?;
+        Ok(build_response(status, "application/json", json + "\n"))
+    }
+
+    pub(super) async fn report_metrics(&self, request: &ApiRequest) -> ApiResponse {
+        self.authorize_monitoring(request)?;
+        let (kind, page) = (
+            "text/plain; version=0.0.4; charset=utf-8",
+            self.host.metrics(),
+        );
+        Ok(build_response(StatusCode::OK, kind, page.await?))
+    }
+}

@@ -1,0 +1,107 @@
+//! `cellfs export`: the arguments, the progress and the report. [`crate::interfaces::export`] does the work.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::membership::print_note;
+use super::output::CommandOutput;
+use super::paths::quoted;
+use super::screen::size;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::interfaces::export;
+use crate::interfaces::export::{ExportOptions, ExportProgress, ExportRemark};
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between lines of progress in a log.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+const CLEAR_LINE: &str = "\r\x1b[2K";
+
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// New or empty directory for the files
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Export this time, commit, branch or tag, without local paths [default: what the folder shows]
+    #[arg(long, value_name = "REVISION")]
+    at: Option<String>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
+    let options = ExportOptions {
+        state: &args.show.state.dir(),
+        dir: &args.dir,
+        volume: args.volume.name()?,
+        at: args.at.as_deref(),
+    };
+    let (is_terminal, mut due) = (io::stderr().is_terminal(), Instant::now());
+    let report = export::export(&options, &mut |progress: ExportProgress| {
+        if Instant::now() < due {
+            return;
+        }
+        let (start, end, pause) = match is_terminal {
+            true => (CLEAR_LINE, "", REDRAW_INTERVAL),
+            false => ("", "\n", LOG_INTERVAL),
+        };
+        due = Instant::now() + pause;
+        let (done, total, bytes) = (progress.entries, progress.total, size(progress.bytes));
+        let _ = write!(
+            io::stderr(),
+            "{start}exporting: {done} of {total} entries, {bytes}{end}"
+        );
+    });
+    if is_terminal {
+        let _ = write!(io::stderr(), "{CLEAR_LINE}");
+    }
+    let report = report?;
+    let mut out = CommandOutput::new();
+    if args.show.json {
+        out.json(None, &report)?;
+    } else {
+        let part = if report.problems.is_empty() {
+            ""
+        } else {
+            "a part of "
+        };
+        out.line(format_args!(
+            "exported {part}volume {} to {}: {} files, {} directories, {}",
+            report.volume,
+            quoted(&args.dir),
+            report.files,
+            report.directories,
+            size(report.bytes)
+        ))?;
+        for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
+            remarks
+                .iter()
+                .for_each(|it| print_note(&describe(label, it)));
+        }
+    }
+    let what = match report.problems.len() {
+        0 => return Ok(()),
+        1 => "the export is incomplete: 1 problem is listed".to_owned(),
+        count => format!("the export is incomplete: {count} problems are listed"),
+    };
+    Err(CommandError::failed(what).hint(
+        "a running node fetches missing content from other members; or export on another node, or \
+         an earlier state with --at",
+    ))
+}
+
+fn describe(label: &str, remark: &ExportRemark) -> String {
+    let path = remark.path.as_ref().map(|path| match path.is_root() {
+        true => ".: ".to_owned(),
+        false => format!("{}: ", path.for_shell()),
+    });
+    let place = remark.saved_as.as_ref();
+    let place = place.map(|place| format!(" (saved as {})", place.for_shell()));
+    let (path, place) = (path.unwrap_or_default(), place.unwrap_or_default());
+    format!("{label}: {path}{}{place}", remark.reason)
+}

@@ -1,0 +1,326 @@
+//! `mount` and `serve`: attach to a running node, or start a node in the foreground or background.
+
+use std::ffi::OsString;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::args::{DETACHED, NodeArgs};
+use super::screen::{StartupScreen, print_ready_info};
+use super::{ProcessContext, folder, logging, mount_point};
+use crate::base::config::NodeOptions;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::lock::{StateLock, StateLockError};
+use crate::control::readiness::{
+    ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
+};
+use crate::control::restart::takes_over;
+use crate::control::wire::AttachRequest;
+
+/// A larger log is rotated when a node starts.
+const LOG_BYTES_MAX: u64 = 16 << 20;
+
+pub(super) fn start(
+    args: &NodeArgs,
+    dir: Option<PathBuf>,
+    mount: &[String],
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    let (mut options, names_volume) = args.options(dir, mount)?;
+    if takes_over() {
+        // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
+        options.dir = None;
+        return run_after_restart(options, process);
+    }
+    if !options.join.is_empty() && !args.detached && !args.foreground {
+        let is_served = super::membership::reconnect_running_node(&options)?;
+        // With `join` only in the configuration file, mounting twice is still an error.
+        if is_served && !args.join.is_empty() {
+            return Ok(());
+        }
+    }
+    if let Some(dir) = &options.dir {
+        if mount_point::is_remount(mount) {
+            options.mount.read_only |= options.read_only;
+            return mount_point::remount(&folder::canonical_mount_point(dir), options.mount);
+        }
+        let dir = folder::prepare(dir)?;
+        mount_point::check_state_stays_visible(&dir, &options.state)?;
+        let volume = names_volume.then(|| options.volume.to_string());
+        let warning = mount_point::hidden_files_warning(&dir, &options.state, volume.as_deref());
+        for text in warning.unwrap_or_default().lines().map(str::to_owned) {
+            StartupScreen::new().notify(&StartupEvent::Note { text });
+        }
+        options.dir = Some(dir);
+    }
+    if args.detached {
+        return run_detached(options, args.yes.clone(), process);
+    }
+    if let Some(client) = ControlClient::try_connect(&options.state)? {
+        if args.before_accept.is_some() && options.dir.is_some() && !args.foreground {
+            super::membership::print_note(
+                "--before-accept applies when a node starts; the running node keeps its setting",
+            );
+        }
+        return attach_to_running(client, options, names_volume, args.foreground);
+    }
+    if args.foreground {
+        run_in_foreground(options, args.yes.clone(), process)
+    } else {
+        spawn_background(&options, process)
+    }
+}
+
+/// Asks the running node to mount an additional folder.
+fn attach_to_running(
+    mut client: ControlClient,
+    options: NodeOptions,
+    names_volume: bool,
+    foreground: bool,
+) -> CommandResult<()> {
+    let dir = match options.dir {
+        Some(dir) if !foreground => dir,
+        _ => {
+            let pid = StateLock::holder(&options.state);
+            let dir = options.state;
+            return Err(StateLockError::InUse { dir, pid }.into());
+        }
+    };
+    let ready = client.attach(AttachRequest {
+        dir,
+        volume: names_volume.then_some(options.volume),
+        read_only: options.read_only,
+        options: options.mount,
+        level: options.mount.level,
+    })?;
+    print_ready_info(&ready)
+}
+
+/// Runs the node in the current process and reports a failed start to the starter.
+fn run(
+    options: NodeOptions,
+    readiness: ReadinessReporter,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    crate::base::descriptors::raise_limit();
+    let run = || process.daemon.run(options, readiness.clone());
+    let done = super::catch_panic(run);
+    match &done {
+        Ok(()) => readiness.failed(CommandError::failed("the node ended before it was ready")),
+        Err(failure) => {
+            tracing::error!(hint = failure.hint.as_deref(), "{}", failure.what);
+            readiness.failed(failure.clone());
+        }
+    }
+    done
+}
+
+fn run_in_foreground(
+    options: NodeOptions,
+    yes: Option<String>,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    logging::start(&options)?;
+    let readiness = ReadinessReporter::new(Arc::new(StartupScreen::new()), yes);
+    run(options, readiness, process)
+}
+
+/// Runs the node after a restart. No starter is waiting, so events go to the log.
+fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
+    struct LoggingStartupListener;
+    impl StartupListener for LoggingStartupListener {
+        fn notify(&self, event: &StartupEvent) {
+            match event {
+                StartupEvent::Note { text } => tracing::info!("{text}"),
+                StartupEvent::Ready(_) => tracing::info!("restarted"),
+                _ => {}
+            }
+        }
+
+        fn confirm_code(&self, _code: &str) -> Option<bool> {
+            None
+        }
+    }
+    logging::start(&options)?;
+    std::env::set_current_dir("/").map_err(|e| CommandError::failed(format!("/: {e}")))?;
+    run(
+        options,
+        ReadinessReporter::new(Arc::new(LoggingStartupListener), None),
+        process,
+    )
+}
+
+/// Runs the node in the background child of `cellfs mount`.
+fn run_detached(
+    options: NodeOptions,
+    yes: Option<String>,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    let pipe = StartupPipe::from_stdin()
+        .map_err(|e| CommandError::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
+    let readiness = ReadinessReporter::new(Arc::new(pipe), yes);
+    let report = |f: CommandError| {
+        readiness.failed(f.clone());
+        f
+    };
+    logging::start(&options).map_err(report)?;
+    // `setsid` fails only for a process group leader, and a new child is never a leader.
+    let _ = rustix::process::setsid();
+    std::env::set_current_dir("/")
+        .map_err(|e| CommandError::failed(format!("/: {e}")))
+        .map_err(report)?;
+    run(options, readiness, process)
+}
+
+/// Spawns the node as a child process and waits for readiness.
+fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
+    let log = log_file(&options.state)?;
+    let cannot = |e: io::Error| CommandError::failed(format!("the node cannot be started: {e}"));
+    let (mut watch, line) = StartupWatcher::pair().map_err(cannot)?;
+    let mut child = (process.respawn)(&child_args(process.args))
+        .and_then(|mut command| {
+            // Pass secrets through the environment, because every local user can read arguments.
+            if let Some(token) = &options.token {
+                command.env("CELLFS_TOKEN", token);
+            }
+            if !options.join.is_empty() {
+                command.env("CELLFS_JOIN", options.join.join(","));
+            }
+            command
+                .stdin(Stdio::from(line))
+                .stdout(log.try_clone()?)
+                .stderr(log)
+                .spawn()
+        })
+        .map_err(cannot)?;
+    let screen = StartupScreen::new();
+    loop {
+        let event = watch.next_event().map_err(cannot)?;
+        if let Some(event) = &event {
+            screen.notify(event);
+        }
+        match event {
+            Some(StartupEvent::Ready(_)) => return Ok(()),
+            Some(StartupEvent::Failed(failure)) => {
+                let _ = wait_for_exit(&mut child, Duration::from_secs(10));
+                let log = || Some(log_hint(&options.state));
+                let hint = failure.hint.or_else(log);
+                return Err(CommandError { hint, ..failure });
+            }
+            Some(StartupEvent::Confirm { code }) => {
+                let confirmed = screen.confirm_code(&code);
+                watch.reply(confirmed).map_err(cannot)?;
+            }
+            Some(_) => {}
+            None => return Err(early_exit_error(&mut child, &options.state)),
+        }
+    }
+}
+
+/// Returns the child's arguments, without tokens and tickets.
+fn child_args(args: &[OsString]) -> Vec<OsString> {
+    const SECRET: [&str; 2] = ["--token", "--join"];
+    let mut copy: Vec<OsString> = Vec::new();
+    let mut words = args.iter();
+    while let Some(word) = words.next() {
+        if word == "--" {
+            copy.push(word.clone());
+            copy.extend(words.cloned());
+            break;
+        }
+        let text = word.to_string_lossy();
+        if SECRET.contains(&text.as_ref()) {
+            words.next();
+        } else if !SECRET
+            .iter()
+            .any(|s| text.strip_prefix(s).is_some_and(|v| v.starts_with('=')))
+        {
+            copy.push(word.clone());
+        }
+    }
+    copy.insert(copy.len().min(1), DETACHED.into());
+    copy
+}
+
+/// Builds the error for a node that exited without reporting an outcome.
+fn early_exit_error(child: &mut Child, state: &Path) -> CommandError {
+    let how = wait_for_exit(child, Duration::from_secs(10)).map_or_else(
+        || "it closed the startup socket".to_owned(),
+        |s| s.to_string(),
+    );
+    let code = match wait_for_exit(child, Duration::ZERO).and_then(|s| s.code()) {
+        Some(n) => u8::try_from(n)
+            .ok()
+            .map(CommandExitCode::from)
+            .filter(|c| *c != CommandExitCode::Ok)
+            .unwrap_or(CommandExitCode::Failed),
+        None => CommandExitCode::Failed,
+    };
+    CommandError::new(code, format!("the node ended before it was ready ({how})"))
+        .hint(log_hint(state))
+}
+
+fn log_hint(state: &Path) -> String {
+    format!("its log is {}/log", state.display())
+}
+
+fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
+    let begin = Instant::now();
+    loop {
+        match child.try_wait() {
+            Ok(Some(status)) => return Some(status),
+            Ok(None) if begin.elapsed() < timeout => {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            _ => return None,
+        }
+    }
+}
+
+fn log_file(state: &Path) -> CommandResult<File> {
+    let cannot = |e: io::Error| {
+        CommandError::failed(format!("state {} cannot be used: {e}", state.display()))
+            .hint("choose a directory that you may write: --state DIR")
+    };
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(state)
+        .map_err(cannot)?;
+    let path = state.join("log");
+    if std::fs::metadata(&path).is_ok_and(|m| m.len() > LOG_BYTES_MAX) {
+        std::fs::rename(&path, state.join("log.old")).map_err(cannot)?;
+    }
+    OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(cannot)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn child_arguments_contain_no_secrets() {
+        let copy = |words: &str| {
+            let args: Vec<OsString> = words.split(' ').map(Into::into).collect();
+            let copy = child_args(&args);
+            let words: Vec<_> = copy.iter().filter_map(|w| w.to_str()).collect();
+            words.join(" ")
+        };
+        assert_eq!(
+            copy("mount --join T1 --join=T2 /mnt --token X --token=Y --name n"),
+            "mount --detached /mnt --name n"
+        );
+        assert_eq!(copy("mount -- --join"), "mount --detached -- --join");
+        assert_eq!(copy("serve"), "serve --detached");
+    }
+}

@@ -1,0 +1,124 @@
+//! Asks the running node of a state directory to commit its writes, and for missing content.
+//!
+//! Each request has its own connection, because the node closes idle ones. Threads: one, and a
+//! short-lived thread for the first request.
+
+use std::cell::Cell;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+
+use crate::base::cid::Cid;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::{Oid, VolumeName};
+use crate::base::path::VolumePath;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{
+    ChunkReadRequest, ControlRequest, DefaultBranchRequest, ObjectQuery, PathRequest, SyncRequest,
+};
+use crate::storage::chunk::ChunkId;
+use crate::storage::chunk::manifest::PositionedChunk;
+
+/// A node that is silent for this long counts as hung, and the export goes on without it.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A node that has answered, and the volume to export.
+#[derive(Debug)]
+pub(super) struct RunningNodeLink {
+    state: PathBuf,
+    volume: VolumeName,
+    has_failed_to_fetch: Cell<bool>,
+    has_gone_silent: Cell<bool>,
+}
+
+impl RunningNodeLink {
+    /// Returns `None` if no node runs. Fails if a node runs but is of no use for the volume.
+    pub(super) fn connect(state: &Path, volume: Option<VolumeName>) -> CommandResult<Option<Self>> {
+        let (sender, answer) = mpsc::sync_channel(1);
+        let (dir, branch) = (state.to_owned(), None);
+        let ask = move || {
+            let client = ControlClient::try_connect(&dir)?;
+            let request = DefaultBranchRequest { volume, branch };
+            client.map(|mut it| it.default_branch(request)).transpose()
+        };
+        std::thread::spawn(move || drop(sender.send(ask())));
+        let answer = answer.recv_timeout(FIRST_ANSWER_TIMEOUT);
+        let Some(summary) = answer.map_err(|_| CommandError::failed("it does not answer"))?? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            state: state.to_owned(),
+            volume: summary.name.parse().map_err(CommandError::failed)?,
+            has_failed_to_fetch: Cell::new(false),
+            has_gone_silent: Cell::new(false),
+        }))
+    }
+
+    pub(super) fn volume(&self) -> &VolumeName {
+        &self.volume
+    }
+
+    fn ask<T>(&self, ask: impl FnOnce(&mut ControlClient) -> CommandResult<T>) -> CommandResult<T> {
+        if self.has_gone_silent.get() {
+            return Err(CommandError::failed("the node has stopped answering"));
+        }
+        let answer = ask(&mut ControlClient::connect(&self.state)?);
+        let is_silent = |error: &CommandError| error.code == CommandExitCode::Unreachable;
+        self.has_gone_silent
+            .set(answer.as_ref().is_err_and(is_silent));
+        answer
+    }
+
+    /// Returns whether the node has committed all writes so far.
+    pub(super) fn commit_writes(&self) -> bool {
+        let request = SyncRequest {
+            of: PathRequest {
+                volume: Some(self.volume.clone()),
+                path: VolumePath::default(),
+            },
+            demand: ConsistencyDemand {
+                level: ConsistencyLevel::Lazy,
+                timeout: COMMIT_TIMEOUT,
+            },
+        };
+        self.ask(|client| client.sync(request, |_| ())).is_ok()
+    }
+
+    /// Streams content by id. The caller must verify the content.
+    pub(super) fn get(&self, id: Cid, to: &mut dyn Write) -> CommandResult<()> {
+        let volume = Some(self.volume.clone());
+        self.ask(|client| client.get(ObjectQuery { volume, id }, to).map(drop))
+    }
+
+    /// Returns a verified chunk of the large file with the manifest head `head`.
+    pub(super) fn read_chunk(&self, head: Oid, place: &PositionedChunk) -> CommandResult<Vec<u8>> {
+        let mut bytes = Vec::new();
+        while bytes.len() < place.chunk.len as usize {
+            let request = ControlRequest::Chunk(ChunkReadRequest {
+                volume: self.volume.clone(),
+                manifest: head.to_string(),
+                offset: place.at + bytes.len() as u64,
+                waits_for_peers: !self.has_failed_to_fetch.get(),
+            });
+            let part: String = (self.ask(|client| client.call(request)))
+                .inspect_err(|_| self.has_failed_to_fetch.set(true))?;
+            if part.is_empty() {
+                break;
+            }
+            bytes.extend(
+                BASE64
+                    .decode(part.as_bytes())
+                    .map_err(CommandError::failed)?,
+            );
+        }
+        match ChunkId::of(&bytes) == place.chunk.id {
+            true => Ok(bytes),
+            false => Err(CommandError::failed("the node sent wrong content")),
+        }
+    }
+}

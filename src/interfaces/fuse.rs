@@ -1,0 +1,743 @@
+//! The FUSE adapter: translates kernel requests into calls to [`crate::fs`], which holds the
+//! semantics.
+//!
+//! Invariants: the kernel caches attributes and names indefinitely, and every change is invalidated
+//! explicitly. A dedicated thread per mount sends the invalidations; sending under a lock or while
+//! serving a request would deadlock. The page cache is prefilled only for a file's sole opener
+//! ([`VolumeFs::prefill_page_cache`]).
+//!
+//! Threads: the FUSE workers and the notifier.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use fuser::{
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
+    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    TimeOrNow, WriteFlags,
+};
+
+use crate::base::event_helper::RECOGNIZED;
+use crate::base::metrics::{OperationLabel, OperationTimer};
+use crate::base::sync::lock;
+use crate::fs::{ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
+use crate::model::record::model::FileKind;
+use crate::volume::error::VolumeError;
+use crate::volume::local::is_local_inode;
+
+mod backing;
+mod busy_poll;
+mod capabilities;
+mod events;
+mod gate;
+mod listing;
+mod local;
+mod mount;
+mod mount_state;
+mod notify;
+mod open;
+mod reply;
+mod requester;
+mod resume;
+mod sync;
+mod wait;
+mod write;
+
+use events::script::{self, HELPER_HANDLE};
+use open::{FuseFileOpener, writes};
+use reply::{GENERATION, attr, caller, fail, ns, reply_empty, reply_entry, reply_xattr};
+use requester::RequestingThread;
+
+pub use mount::{FuseMount, MountError, MountHandover, detach};
+pub use resume::devices;
+
+/// Cache lifetime of entries that are invalidated explicitly.
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Cache lifetime of relative snapshot names such as `10min`.
+const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
+
+/// Implements the FUSE operations for a mount. See the module documentation.
+#[derive(Debug)]
+struct FuseAdapter {
+    fs: VolumeFs,
+    listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
+    shared: Arc<SharedMountState>,
+}
+
+/// State shared between the adapter and the mount handle, and carried over in a handover.
+#[derive(Debug, Default)]
+struct SharedMountState {
+    events: Arc<events::WatchEvents>,
+    gate: gate::RequestGate,
+    device: busy_poll::DeviceFd,
+    backings: backing::BackingRegistry,
+    waiters: wait::DeferredRequestPool,
+    /// Serves uncached appends, which wait for the kernel but never for the network.
+    appenders: wait::DeferredRequestPool,
+    /// Serves the `fsync` requests that wait for other nodes.
+    syncers: wait::DeferredRequestPool,
+    /// The mount option `level`.
+    sync_level: crate::base::consistency::ConsistencyLevel,
+    mount: mount_state::MountState,
+    /// The node runs with `--read-only`, which no remount lifts.
+    is_node_read_only: bool,
+    /// Notifier for prefilling the page cache.
+    pages: OnceLock<fuser::Notifier>,
+    /// Counter for allocating directory handles.
+    handles: AtomicU64,
+    /// The capability flags offered by the kernel.
+    offered: AtomicU64,
+}
+
+/// Guard held while a request is being served.
+#[derive(Debug)]
+struct FuseRequestGuard<'a> {
+    // Drop order matters: leave the gate before busy-polling for the next request.
+    _gate: gate::RequestGateGuard<'a>,
+    _timer: OperationTimer,
+    _busy_poll: busy_poll::BusyPollGuard<'a>,
+}
+
+impl SharedMountState {
+    fn begin_request(&self, operation: &'static str) -> FuseRequestGuard<'_> {
+        FuseRequestGuard {
+            _gate: self.gate.enter(),
+            _timer: OperationTimer::start(OperationLabel::Fuse(operation)),
+            _busy_poll: busy_poll::BusyPollGuard(&self.device, &self.gate),
+        }
+    }
+}
+
+impl FuseAdapter {
+    fn new(fs: VolumeFs, shared: Arc<SharedMountState>) -> Self {
+        Self {
+            fs,
+            listings: Mutex::default(),
+            shared,
+        }
+    }
+
+    /// Returns whether a request only serves to raise an inotify event; see [`events`].
+    fn is_event_helper(&self, req: &Request) -> bool {
+        self.shared.events.script.is_helper(req)
+    }
+
+    fn opener(&self) -> FuseFileOpener {
+        FuseFileOpener {
+            fs: self.fs.clone(),
+            shared: self.shared.clone(),
+        }
+    }
+}
+
+impl Filesystem for FuseAdapter {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        self.negotiate_capabilities(config);
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let _guard = self.shared.begin_request("lookup");
+        let script = &self.shared.events.script;
+        let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
+            return;
+        };
+        let valid = if self.fs.may_cache_entries(parent.0) {
+            FOREVER
+        } else {
+            SNAPSHOT_NAME_TTL
+        };
+        match self.fs.lookup(parent.0, name.as_bytes()) {
+            Ok(Some(s)) => reply.entry(&valid, &attr(&s), GENERATION),
+            Ok(None) => {
+                // Inode number 0 makes the kernel cache a negative entry.
+                reply.entry(&valid, &attr(&reply::NO_ENTRY), GENERATION);
+            }
+            Err(e) => reply.error(fail("lookup", parent.0, &e)),
+        }
+    }
+
+    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
+        self.fs.forget(ino.0, nlookup);
+    }
+
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let _guard = self.shared.begin_request("getattr");
+        if self.is_event_helper(req) {
+            return script::reply_unchanged(&self.fs, ino.0, reply);
+        }
+        match self.fs.getattr(ino.0) {
+            Ok(s) => reply.attr(&FOREVER, &attr(&s)),
+            Err(e) => reply.error(fail("getattr", ino.0, &e)),
+        }
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        _fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        reply: ReplyAttr,
+    ) {
+        let _guard = self.shared.begin_request("setattr");
+        if self.is_event_helper(req) {
+            return script::reply_unchanged(&self.fs, ino.0, reply);
+        }
+        // Resizing already sets the mtime to now.
+        let by_size = size.is_some() && matches!(mtime, Some(TimeOrNow::Now));
+        let set = SetAttr {
+            mode,
+            uid,
+            gid,
+            size,
+            atime: atime.map(ns),
+            mtime: mtime.filter(|_| !by_size).map(ns),
+        };
+        // A chown, or an unprivileged truncate, clears the set-id bits.
+        let given = (uid.is_some() || gid.is_some()) && mode.is_none();
+        // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
+        let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
+        let cleared = match (given, size) {
+            (true, _) => self.end_privileges(ino.0, true),
+            (false, Some(_)) => self.end_privileges(ino.0, req.uid() != 0),
+            (false, None) if is_empty && self.fs.has_passthrough_writer(ino.0) => {
+                self.end_privileges(ino.0, req.uid() != 0)
+            }
+            (false, None) => Ok(()),
+        };
+        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
+        let answer = move |fs: &VolumeFs, admitted: crate::fs::FsResult<()>| match cleared
+            .and(admitted)
+            .and_then(|()| fs.setattr(ino, set))
+        {
+            Ok(s) => reply.attr(&FOREVER, &attr(&s)),
+            Err(e) => reply.error(fail("setattr", ino, &e)),
+        };
+        // Only truncating to a non-zero size needs the content.
+        match size {
+            Some(len) if len > 0 => self.run_or_defer(thread, ino, answer),
+            _ => answer(&self.fs, Ok(())),
+        }
+    }
+
+    fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
+        let _guard = self.shared.begin_request("readlink");
+        if self
+            .shared
+            .is_access_due(&self.fs, ino.0, OpenFlags(0), false)
+        {
+            self.fs.record_access(ino.0);
+        }
+        match self.fs.readlink(ino.0) {
+            Ok(target) => reply.data(&target),
+            Err(e) => reply.error(fail("readlink", ino.0, &e)),
+        }
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        reply: ReplyEntry,
+    ) {
+        let _guard = self.shared.begin_request("mknod");
+        if self.is_event_helper(req) {
+            return script::reply_placeholder(&self.fs, FileKind::File, reply);
+        }
+        let kind = match mode & libc::S_IFMT {
+            libc::S_IFREG | 0 => Some(FileKind::File),
+            libc::S_IFIFO => Some(FileKind::Fifo),
+            libc::S_IFSOCK => Some(FileKind::Socket),
+            libc::S_IFCHR => Some(FileKind::CharDevice(rdev)),
+            libc::S_IFBLK => Some(FileKind::BlockDevice(rdev)),
+            _ => None,
+        };
+        let (name, credentials) = (name.as_bytes(), caller(req, umask));
+        let r = match kind {
+            Some(FileKind::File) => self.fs.create(parent.0, name, mode, credentials, false),
+            Some(kind) => self.fs.mknod(parent.0, name, kind, mode, credentials),
+            None => Err(VolumeError::Invalid("unknown file type for mknod")),
+        };
+        reply_entry("mknod", parent.0, r, reply);
+    }
+
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        reply: ReplyEntry,
+    ) {
+        let _guard = self.shared.begin_request("mkdir");
+        if self.is_event_helper(req) {
+            return script::reply_directory(&self.fs, parent.0, name, reply);
+        }
+        let r = self
+            .fs
+            .mkdir(parent.0, name.as_bytes(), mode, caller(req, umask));
+        reply_entry("mkdir", parent.0, r, reply);
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _guard = self.shared.begin_request("unlink");
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
+        reply_empty(
+            "unlink",
+            parent.0,
+            self.fs.unlink(parent.0, name.as_bytes()),
+            reply,
+        );
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _guard = self.shared.begin_request("rmdir");
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
+        reply_empty(
+            "rmdir",
+            parent.0,
+            self.fs.rmdir(parent.0, name.as_bytes()),
+            reply,
+        );
+    }
+
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        reply: ReplyEntry,
+    ) {
+        let _guard = self.shared.begin_request("symlink");
+        let target = target.as_os_str().as_bytes();
+        let r = self
+            .fs
+            .symlink(parent.0, name.as_bytes(), target, caller(req, 0));
+        reply_entry("symlink", parent.0, r, reply);
+    }
+
+    fn link(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        newparent: INodeNo,
+        newname: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        let _guard = self.shared.begin_request("link");
+        let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
+        reply_entry("link", ino.0, r, reply);
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("rename");
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
+        let (from, to) = (
+            (parent.0, name.as_bytes()),
+            (newparent.0, newname.as_bytes()),
+        );
+        let done = match flags {
+            f if f.is_empty() => self.fs.rename(from, to, RenameMode::Replace),
+            RenameFlags::RENAME_NOREPLACE => self.fs.rename(from, to, RenameMode::NoReplace),
+            RenameFlags::RENAME_EXCHANGE => self.fs.exchange(from, to),
+            _ => Err(VolumeError::Invalid("unknown rename flags")),
+        };
+        reply_empty("rename", parent.0, done, reply);
+    }
+
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let _guard = self.shared.begin_request("open");
+        if self.is_event_helper(req) {
+            return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
+        }
+        self.serve_open(req.pid(), ino.0, flags, reply);
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        let _guard = self.shared.begin_request("create");
+        let r = self
+            .fs
+            .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
+        match r {
+            Ok(s) if is_local_inode(s.ino) => self.reply_local_created(&s, reply),
+            Ok(s) => {
+                let (handle, mode) = match open::appends_uncached(&self.fs, flags) {
+                    true => (open::UNCACHED_APPEND_HANDLE, FopenFlags::FOPEN_DIRECT_IO),
+                    false => (1, FopenFlags::FOPEN_KEEP_CACHE),
+                };
+                reply.created(&FOREVER, &attr(&s), GENERATION, FileHandle(handle), mode);
+            }
+            // Another folder or node created the name first. ESTALE makes the kernel look it up.
+            Err(VolumeError::Exists) if flags & libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
+            Err(e) => reply.error(fail("create", parent.0, &e)),
+        }
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let _guard = self.shared.begin_request("read");
+        let (ino, fh) = (ino.0, fh.0);
+        if self.shared.is_access_due(&self.fs, ino, flags, false) {
+            self.fs.record_access(ino);
+        }
+        self.run_or_defer(
+            RequestingThread::killable(req.pid()),
+            ino,
+            move |fs, admitted| match admitted.and_then(|()| fs.read_handle(ino, fh, offset, size))
+            {
+                Ok(bytes) => reply.data(&bytes),
+                Err(e) => reply.error(fail("read", ino, &e)),
+            },
+        );
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let _guard = self.shared.begin_request("write");
+        let request = write::WriteRequest {
+            thread: req.pid(),
+            ino: ino.0,
+            handle: fh.0,
+            offset,
+            write_flags,
+            flags,
+        };
+        self.serve_write(request, data, reply);
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("fallocate");
+        let what = reply::allocation_of(mode);
+        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
+        let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
+        self.run_or_defer(thread, ino, move |fs, admitted| {
+            let done = admitted
+                .and(what)
+                .and_then(|what| fs.allocate(ino, what, offset, length));
+            reply_empty("fallocate", ino, done, reply);
+        });
+    }
+
+    fn flush(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: FileHandle,
+        _lock_owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("flush");
+        // ENOSYS stops further flush requests. Only the final release matters.
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn release(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("release");
+        if fh.0 == HELPER_HANDLE {
+            return reply.ok();
+        }
+        // A handle from `create` counts as a writer regardless of the flags.
+        let write = writes(flags) || fh.0 == 1;
+        if fh.0 == open::PREFILLED_HANDLE {
+            self.shared.invalidate_attributes(ino.0);
+        }
+        if fh.0 == backing::PASSTHROUGH_HANDLE {
+            self.shared.backings.release(ino.0);
+        }
+        self.fs.release_handle(ino.0, fh.0, write);
+        reply.ok();
+    }
+
+    fn fsync(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("fsync");
+        self.finish_sync(req, ino.0, self.fs.fsync(ino.0), reply);
+    }
+
+    fn fsyncdir(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("fsyncdir");
+        let synced = self
+            .fs
+            .sync_local_entries(ino.0)
+            .and_then(|()| self.fs.fsync_dir());
+        self.finish_sync(req, ino.0, synced, reply);
+    }
+
+    fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let _guard = self.shared.begin_request("opendir");
+        let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
+        if self.shared.is_access_due(&self.fs, ino.0, flags, true) {
+            // Without its cached listing the kernel has to ask, which shows the read to the node.
+            let fh = FileHandle(fh | open::RECORDS_ACCESS);
+            return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
+        }
+        let flags = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
+        reply.opened(FileHandle(fh), flags);
+    }
+
+    fn releasedir(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("releasedir");
+        let mut l = lock(&self.listings);
+        l.remove(&fh.0);
+        drop(l);
+        reply.ok();
+    }
+
+    fn readdir(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        reply: ReplyDirectory,
+    ) {
+        let _guard = self.shared.begin_request("readdir");
+        self.serve_readdir(ino, fh, offset, reply);
+    }
+
+    fn readdirplus(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
+        let _guard = self.shared.begin_request("readdirplus");
+        self.serve_readdirplus(ino, fh, offset, reply);
+    }
+
+    fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let _guard = self.shared.begin_request("getxattr");
+        match self.fs.xattr(ino.0, name.as_bytes()) {
+            Ok(value) => reply_xattr(&value, size, reply),
+            Err(e) => reply.error(fail("getxattr", ino.0, &e)),
+        }
+    }
+
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let _guard = self.shared.begin_request("listxattr");
+        match self.fs.xattrs(ino.0, req.uid() == 0) {
+            Ok(names) => reply_xattr(&names, size, reply),
+            Err(e) => reply.error(fail("listxattr", ino.0, &e)),
+        }
+    }
+
+    fn setxattr(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.shared.begin_request("setxattr");
+        let how = match flags {
+            libc::XATTR_CREATE => SetXattrMode::Create,
+            libc::XATTR_REPLACE => SetXattrMode::Replace,
+            _ => SetXattrMode::Any,
+        };
+        let done = self.fs.set_xattr(ino.0, name.as_bytes(), value, how);
+        reply_empty("setxattr", ino.0, done, reply);
+    }
+
+    fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _guard = self.shared.begin_request("removexattr");
+        let done = self.fs.remove_xattr(ino.0, name.as_bytes());
+        reply_empty("removexattr", ino.0, done, reply);
+    }
+
+    fn lseek(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        let _guard = self.shared.begin_request("lseek");
+        let what = match whence {
+            libc::SEEK_DATA => Ok(SeekTarget::Data),
+            libc::SEEK_HOLE => Ok(SeekTarget::Hole),
+            _ => Err(VolumeError::Invalid("unknown whence value for lseek")),
+        };
+        let at = u64::try_from(offset).map_err(|_| VolumeError::PastEnd);
+        let found = what.and_then(|what| self.fs.seek(ino.0, fh.0, what, at?));
+        let found = found.and_then(|n| i64::try_from(n).map_err(|_| VolumeError::PastEnd));
+        match found {
+            Ok(n) => reply.offset(n),
+            Err(e) => reply.error(fail("lseek", ino.0, &e)),
+        }
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        ino_in: INodeNo,
+        fh_in: FileHandle,
+        offset_in: u64,
+        ino_out: INodeNo,
+        _fh_out: FileHandle,
+        offset_out: u64,
+        len: u64,
+        _flags: fuser::CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let _guard = self.shared.begin_request("copy_file_range");
+        let from = (ino_in.0, fh_in.0, offset_in);
+        let to = (ino_out.0, offset_out);
+        let cleared = self.end_privileges(ino_out.0, req.uid() != 0);
+        let waits = [ino_out.0, ino_in.0]
+            .into_iter()
+            .find(|i| self.fs.may_need_fetch(*i));
+        let thread = RequestingThread::interruptible(req.pid());
+        self.run_or_defer(thread, waits.unwrap_or(ino_out.0), move |fs, admitted| {
+            let done = cleared
+                .and(admitted)
+                .and_then(|()| fs.copy_range(from, to, len));
+            match done {
+                Ok(n) => reply.written(n),
+                Err(e) => reply.error(fail("copy_file_range", to.0, &e)),
+            }
+        });
+    }
+
+    fn ioctl(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: FileHandle,
+        _flags: fuser::IoctlFlags,
+        _cmd: u32,
+        _in_data: &[u8],
+        _out_size: u32,
+        reply: fuser::ReplyIoctl,
+    ) {
+        let _guard = self.shared.begin_request("ioctl");
+        reply.error(Errno::ENOTTY);
+    }
+
+    fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+        let _guard = self.shared.begin_request("statfs");
+        if self.is_event_helper(req) {
+            return reply.error(Errno::from_i32(RECOGNIZED.raw_os_error()));
+        }
+        match self.fs.statfs() {
+            Ok(s) => {
+                let block = u32::try_from(s.f_bsize).unwrap_or(4096);
+                let fragment = u32::try_from(s.f_frsize).unwrap_or(block);
+                reply.statfs(
+                    s.f_blocks, s.f_bfree, s.f_bavail, s.f_files, s.f_ffree, block, 255, fragment,
+                );
+            }
+            Err(e) => reply.error(fail("statfs", 0, &e)),
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Answers the requests of the event helper without changing the volume.
+//!
+//! To repeat a removal the helper must still find the name, and to repeat a creation it must not.
+//! The script lists the names that look different to the helper during one call.
+//!
+//! Invariant: the kernel may cache no answer about a scripted name, so other programs always get
+//! the real entry. Threads: those that answer requests; no lock is taken under the script's.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use fuser::{Errno, FopenFlags, ReplyAttr, ReplyEntry, Request};
+
+use super::NameKey;
+use crate::base::sync::lock;
+use crate::fs::{InodeStat, VolumeFs};
+use crate::interfaces::fuse::reply::{GENERATION, attr, fail};
+use crate::model::record::model::FileKind;
+use crate::volume::inode::InodeNumber;
+
+/// The handle of a file that the helper opens. The release does not name the process.
+pub(in crate::interfaces::fuse) const HELPER_HANDLE: u64 = 1 << 31;
+/// The helper's open neither drops cached pages nor keeps other programs from passthrough.
+pub(in crate::interfaces::fuse) const OPEN_FLAGS: FopenFlags =
+    FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_DIRECT_IO);
+
+/// What the helper finds at a name.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ScriptedEntry {
+    Absent,
+    /// An inode of the table that has lost the name; its watchers get the event.
+    Former(InodeNumber),
+    /// An inode that exists only for this call.
+    Placeholder(FileKind),
+}
+
+/// The helper's process id, and the names that are scripted for its current call.
+#[derive(Debug, Default)]
+pub(in crate::interfaces::fuse) struct ReplayScript {
+    helper: AtomicU32,
+    entries: Mutex<Vec<(NameKey, ScriptedEntry)>>,
+}
+
+impl ReplayScript {
+    /// Sets the helper's process id; 0 means that no helper runs.
+    pub(super) fn set_helper(&self, pid: u32) {
+        self.helper.store(pid, Ordering::SeqCst);
+    }
+
+    pub(super) fn set_entries(&self, entries: Vec<(NameKey, ScriptedEntry)>) {
+        *lock(&self.entries) = entries;
+    }
+
+    /// Returns whether a request comes from the helper, and so must change nothing.
+    pub(in crate::interfaces::fuse) fn is_helper(&self, request: &Request) -> bool {
+        request.pid() != 0 && request.pid() == self.helper.load(Ordering::SeqCst)
+    }
+
+    fn entry(&self, dir: InodeNumber, name: &OsStr) -> Option<ScriptedEntry> {
+        let entries = lock(&self.entries);
+        let found = entries
+            .iter()
+            .find(|((d, n), _)| *d == dir && n.as_bytes() == name.as_bytes());
+        found.map(|(_, entry)| *entry)
+    }
+
+    /// Returns how long the kernel may cache a name from a listing.
+    pub(in crate::interfaces::fuse) fn entry_ttl(
+        &self,
+        dir: InodeNumber,
+        name: &OsStr,
+    ) -> Duration {
+        match self.entry(dir, name) {
+            Some(_) => Duration::ZERO,
+            None => crate::interfaces::fuse::FOREVER,
+        }
+    }
+
+    /// Answers the lookup of a scripted name. Hands the reply back for any other name.
+    pub(in crate::interfaces::fuse) fn lookup(
+        &self,
+        fs: &VolumeFs,
+        request: &Request,
+        (dir, name): (InodeNumber, &OsStr),
+        reply: ReplyEntry,
+    ) -> Option<ReplyEntry> {
+        let Some(entry) = self.entry(dir, name) else {
+            return Some(reply);
+        };
+        let found = match entry {
+            _ if !self.is_helper(request) => fs.lookup(dir, name.as_bytes()),
+            ScriptedEntry::Absent => Ok(None),
+            ScriptedEntry::Former(ino) => fs.lookup_inode(ino).map(Some),
+            ScriptedEntry::Placeholder(kind) => {
+                reply_placeholder(fs, kind, reply);
+                return None;
+            }
+        };
+        match found {
+            Ok(Some(stat)) => reply.entry(&Duration::ZERO, &attr(&stat), GENERATION),
+            Ok(None) => reply.error(Errno::ENOENT),
+            Err(error) => reply.error(fail("lookup", dir, &error)),
+        }
+        None
+    }
+}
+
+/// Answers with an inode that the kernel drops at the next use of the name.
+pub(in crate::interfaces::fuse) fn reply_placeholder(
+    fs: &VolumeFs,
+    kind: FileKind,
+    reply: ReplyEntry,
+) {
+    let stat: InodeStat = fs.placeholder(kind);
+    reply.entry_with_ttls(
+        &crate::interfaces::fuse::FOREVER,
+        &Duration::ZERO,
+        &attr(&stat),
+        GENERATION,
+    );
+}
+
+/// Answers the helper's `mkdir`. A process may already work in the real directory, whose kernel
+/// entry this answer attaches again.
+pub(in crate::interfaces::fuse) fn reply_directory(
+    fs: &VolumeFs,
+    dir: InodeNumber,
+    name: &OsStr,
+    reply: ReplyEntry,
+) {
+    match fs.lookup(dir, name.as_bytes()) {
+        Ok(Some(stat)) if stat.kind == FileKind::Dir => {
+            return reply.entry(&Duration::ZERO, &attr(&stat), GENERATION);
+        }
+        Ok(Some(other)) => fs.forget(other.ino, 1),
+        Ok(None) | Err(_) => {}
+    }
+    reply_placeholder(fs, FileKind::Dir, reply);
+}
+
+/// Answers the helper's `setattr` with the attributes as they are.
+pub(in crate::interfaces::fuse) fn reply_unchanged(
+    fs: &VolumeFs,
+    ino: InodeNumber,
+    reply: ReplyAttr,
+) {
+    let stat = fs.getattr(ino).unwrap_or_else(|_| InodeStat {
+        ino,
+        ..fs.placeholder(FileKind::File)
+    });
+    reply.attr(&Duration::ZERO, &attr(&stat));
+}

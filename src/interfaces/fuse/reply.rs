@@ -1,0 +1,158 @@
+//! Conversions between FUSE types and file system types, and reply helpers.
+//!
+//! Invariant: an error is logged once, when converted to an errno. No threads.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use fuser::{
+    Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyXattr, Request,
+    TimeOrNow,
+};
+
+use super::FOREVER;
+use crate::base::clock;
+use crate::fs::{AllocateMode, CallerCredentials, FsResult, InodeStat, errno};
+use crate::model::record::model::FileKind;
+use crate::volume::error::VolumeError;
+
+pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
+    let n = errno(e);
+    if n == libc::EIO {
+        tracing::error!(op, ino, error = %e, "an operation failed");
+    } else {
+        tracing::debug!(op, ino, error = %e, errno = n, "refused");
+    }
+    Errno::from_i32(n)
+}
+
+fn time(ns: i64) -> SystemTime {
+    let d = Duration::from_nanos(ns.unsigned_abs());
+    let t = if ns >= 0 {
+        UNIX_EPOCH.checked_add(d)
+    } else {
+        UNIX_EPOCH.checked_sub(d)
+    };
+    t.unwrap_or(UNIX_EPOCH)
+}
+
+pub(super) fn ns(t: TimeOrNow) -> i64 {
+    match t {
+        TimeOrNow::Now => clock::now_ns(),
+        TimeOrNow::SpecificTime(t) => match t.duration_since(UNIX_EPOCH) {
+            Ok(d) => i64::try_from(d.as_nanos()).unwrap_or(i64::MAX),
+            // For negative seconds, fuser subtracts the nanoseconds, but the kernel means an
+            // addition.
+            Err(e) => {
+                let (s, n) = (e.duration().as_secs(), e.duration().subsec_nanos());
+                i64::try_from(s)
+                    .ok()
+                    .and_then(|s| s.checked_mul(-1_000_000_000)?.checked_add(n.into()))
+                    .unwrap_or(i64::MIN)
+            }
+        },
+    }
+}
+
+pub(super) fn file_type(kind: FileKind) -> FileType {
+    match kind {
+        FileKind::Dir | FileKind::Gitlink => FileType::Directory,
+        FileKind::File | FileKind::Large => FileType::RegularFile,
+        FileKind::Symlink => FileType::Symlink,
+        FileKind::Fifo => FileType::NamedPipe,
+        FileKind::Socket => FileType::Socket,
+        FileKind::CharDevice(_) => FileType::CharDevice,
+        FileKind::BlockDevice(_) => FileType::BlockDevice,
+        // Not reached in practice: a hard link reports the kind of the target file.
+        FileKind::Link(_) => FileType::RegularFile,
+    }
+}
+
+pub(super) fn attr(s: &InodeStat) -> FileAttr {
+    FileAttr {
+        ino: INodeNo(s.ino),
+        size: s.size,
+        blocks: s.blocks,
+        atime: time(s.attr.atime),
+        mtime: time(s.attr.mtime),
+        ctime: time(s.attr.ctime),
+        crtime: UNIX_EPOCH,
+        kind: file_type(s.kind),
+        perm: u16::try_from(s.attr.mode & 0o7777).unwrap_or(0),
+        nlink: s.nlink,
+        uid: s.uid,
+        gid: s.gid,
+        rdev: match s.kind {
+            FileKind::CharDevice(n) | FileKind::BlockDevice(n) => n,
+            _ => 0,
+        },
+        blksize: 4096,
+        flags: 0,
+    }
+}
+
+/// Translates the mode of `fallocate`.
+pub(super) fn allocation_of(mode: i32) -> FsResult<AllocateMode> {
+    const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
+    match mode {
+        0 => Ok(AllocateMode::Grow),
+        libc::FALLOC_FL_KEEP_SIZE => Ok(AllocateMode::Keep),
+        PUNCH => Ok(AllocateMode::Punch),
+        libc::FALLOC_FL_ZERO_RANGE => Ok(AllocateMode::Zero),
+        ZERO_KEEP => Ok(AllocateMode::ZeroKeep),
+        _ => Err(VolumeError::Unsupported("this fallocate mode")),
+    }
+}
+
+pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
+    CallerCredentials {
+        uid: req.uid(),
+        gid: req.gid(),
+        umask,
+    }
+}
+
+/// The attributes in the reply for a name that does not exist.
+pub(super) const NO_ENTRY: InodeStat = InodeStat {
+    ino: 0,
+    kind: FileKind::File,
+    attr: crate::volume::inode::InodeAttr {
+        mode: 0,
+        uid: None,
+        gid: None,
+        mtime: 0,
+        ctime: 0,
+        atime: 0,
+    },
+    size: 0,
+    blocks: 0,
+    nlink: 0,
+    uid: 0,
+    gid: 0,
+};
+
+pub(super) const GENERATION: Generation = Generation(0);
+
+pub(super) fn reply_entry(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyEntry) {
+    match r {
+        Ok(s) => reply.entry(&FOREVER, &attr(&s), GENERATION),
+        Err(e) => reply.error(fail(op, ino, &e)),
+    }
+}
+
+pub(super) fn reply_empty(op: &'static str, ino: u64, r: FsResult<()>, reply: ReplyEmpty) {
+    match r {
+        Ok(()) => reply.ok(),
+        Err(e) => reply.error(fail(op, ino, &e)),
+    }
+}
+
+/// Replies with an attribute value, or only with the length if `size` is 0.
+pub(super) fn reply_xattr(value: &[u8], size: u32, reply: ReplyXattr) {
+    let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
+    match size {
+        0 => reply.size(len),
+        _ if len > size => reply.error(Errno::ERANGE),
+        _ => reply.data(value),
+    }
+}

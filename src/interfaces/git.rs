@@ -1,0 +1,190 @@
+//! The git gateway: serves volumes to unmodified git over smart HTTP.
+//!
+//! `git upload-pack` and `git receive-pack` speak the protocol, while the node controls visibility
+//! and ref updates through [`GitHost`]. For a push, git quarantines the objects, checks
+//! connectivity and runs the `proc-receive` hook. The hook calls the node over `hook.sock`, and
+//! [`GitHost::push`] updates the refs. The hooks of a disconnected push are refused.
+//!
+//! Invariants: no pack is buffered whole, each kind of request runs at most [`CHILDREN_MAX`] git
+//! processes, and a disconnect terminates the client's git processes.
+
+mod body;
+mod child;
+pub mod hook;
+mod hook_server;
+mod notice;
+mod pkt;
+mod push_refs;
+mod screen;
+mod service;
+mod session;
+mod slots;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+
+pub use self::screen::{FetchVerdict, UploadPackRequest};
+use self::slots::ProcessPool;
+use super::http::{HttpGateway, HttpPeer, ResponseBody};
+use crate::base::access::AccessGrant;
+use crate::base::id::{Oid, VolumeName};
+pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+
+/// The most git processes for each of ref listings, fetches and pushes; further requests wait.
+pub const CHILDREN_MAX: usize = 32;
+
+/// Why a volume is not served.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GitRefusal {
+    /// There is no such volume.
+    #[error("there is no volume {0}")]
+    NotFound(VolumeName),
+    /// The request is forbidden for the given reason.
+    #[error("{0}")]
+    Refused(String),
+    /// A temporary failure. The client should retry.
+    #[error("{0}")]
+    Busy(String),
+    /// The node failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The host's terms for one push.
+#[derive(Clone, Debug, Default)]
+pub struct PushAdmission {
+    /// Lives as long as git and its hooks run.
+    pub guard: Option<Arc<dyn std::fmt::Debug + Send + Sync>>,
+    /// Whether the repository takes the oldest commits of a shallow clone without their parents.
+    pub accepts_shallow: bool,
+}
+
+/// The node operations needed by the git gateway.
+#[async_trait]
+pub trait GitHost: Send + Sync + 'static {
+    /// Returns the permissions of `token`. Must compare in constant time or by hash.
+    fn access(&self, token: &str) -> Option<AccessGrant>;
+
+    /// Returns the path of the volume's repository, as set up by [`crate::services::volumes::git_setup::create`]. With `create`,
+    /// creates a missing volume. Peers need not learn of the volume before the first push.
+    async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal>;
+
+    /// Fixes the current view with a checkpoint commit and points the default branch at the view.
+    /// Called before listing refs for a fetch.
+    async fn publish_main(&self, volume: &VolumeName) -> Result<(), GitRefusal>;
+
+    /// Checks the objects that a fetch names. By default the whole repository is exported.
+    async fn screen_fetch(
+        &self,
+        _volume: &VolumeName,
+        _fetch: UploadPackRequest,
+    ) -> Result<FetchVerdict, GitRefusal> {
+        Ok(FetchVerdict::default())
+    }
+
+    /// Called before refs are listed for a client that pushes. `None` leaves git's list as it is.
+    async fn advertise_for_push(
+        &self,
+        _volume: &VolumeName,
+    ) -> Result<Option<PushAdvertisement>, GitRefusal> {
+        Ok(None)
+    }
+
+    /// Called before a client with write access receives a pack.
+    async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
+
+    /// Called before git receives a push. `shallow` lists the commits at which the client's own
+    /// history ends.
+    async fn begin_push(
+        &self,
+        _volume: &VolumeName,
+        _shallow: Vec<Oid>,
+    ) -> Result<PushAdmission, GitRefusal> {
+        Ok(PushAdmission::default())
+    }
+
+    /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
+    /// objects behind. `quarantine` is their directory, unless the push brings no objects.
+    async fn precheck_push(
+        &self,
+        _volume: &VolumeName,
+        _grant: &AccessGrant,
+        _updates: &[RequestedRefUpdate],
+        _quarantine: Option<&Path>,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Accepts or rejects the updates and moves the refs; git itself moves no ref. The objects are
+    /// already in the repository, connected and durable (including the `objects/pack` directory).
+    /// Returns a result per update, in order. With `atomic`, any rejection rejects the whole push.
+    async fn push(
+        &self,
+        volume: &VolumeName,
+        grant: &AccessGrant,
+        updates: Vec<RequestedRefUpdate>,
+        atomic: bool,
+    ) -> Vec<Result<(), String>>;
+}
+
+/// The git gateway of a node.
+pub struct GitGateway {
+    host: Arc<dyn GitHost>,
+    listings: ProcessPool,
+    fetches: ProcessPool,
+    pushes: ProcessPool,
+    hook_program: PathBuf,
+    sessions: Arc<session::PushSessions>,
+    hook_socket: PathBuf,
+    /// An empty repository, advertised to clients pushing to a new volume.
+    empty: PathBuf,
+    _hooks: tokio_util::task::AbortOnDropHandle<()>,
+}
+
+impl std::fmt::Debug for GitGateway {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GitGateway").finish_non_exhaustive()
+    }
+}
+
+impl GitGateway {
+    /// Starts the gateway, keeping the hook socket and an empty repository in `dir`. `cellfs` is
+    /// the executable run by the hooks. Requires a tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if git is not installed or `dir` is unusable.
+    pub fn open(host: Arc<dyn GitHost>, dir: &Path, cellfs: &Path) -> io::Result<Self> {
+        // Hooks run in a different working directory.
+        let (dir, cellfs) = (std::path::absolute(dir)?, std::path::absolute(cellfs)?);
+        std::fs::create_dir_all(&dir)?;
+        let empty = dir.join("empty.git");
+        crate::services::volumes::git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
+        let sessions = Arc::default();
+        let (hook_socket, hooks) =
+            hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
+        Ok(Self {
+            host,
+            listings: ProcessPool::new("ref listings"),
+            fetches: ProcessPool::new("fetches"),
+            pushes: ProcessPool::new("pushes"),
+            hook_program: crate::services::volumes::git_setup::running_program(&cellfs),
+            sessions,
+            hook_socket,
+            empty,
+            _hooks: hooks,
+        })
+    }
+}
+
+#[async_trait]
+impl HttpGateway for GitGateway {
+    async fn call(&self, request: Request<Incoming>, _peer: HttpPeer) -> Response<ResponseBody> {
+        service::call(self, request).await
+    }
+}

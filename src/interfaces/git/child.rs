@@ -1,0 +1,270 @@
+//! Runs a git process per request, piping the request to stdin and stdout to the response.
+//!
+//! git runs in a separate process group. If the client disconnects, stalls or fails, the gateway
+//! closes stdin, refuses the hooks and then kills the group.
+
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+
+use super::body::GitRequestBody;
+use super::session::PushSession;
+use super::{GitGateway, hook};
+use crate::services::volumes::git_setup;
+
+/// A client idle in both directions for this long counts as disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Delay between shutdown steps: closed stdin, SIGTERM, SIGKILL.
+const GRACE: Duration = Duration::from_secs(5);
+/// Time spent draining the request after git has finished.
+const LINGER: Duration = Duration::from_secs(10);
+/// Size of a read from git.
+const READ_BYTES: usize = 64 << 10;
+/// Number of buffers queued between git and a slow client.
+const QUEUED_BUFFERS: usize = 4;
+
+/// The arguments and resources of a git process.
+pub(super) struct GitInvocation<'a> {
+    pub(super) args: &'a [&'a str],
+    pub(super) repo: &'a Path,
+    /// The client's `Git-Protocol`.
+    pub(super) protocol: Option<&'a str>,
+    /// For a push: the gateway that the hooks call, and the push session.
+    pub(super) push: Option<(&'a GitGateway, PushSession)>,
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// The stdout of git, followed by an error if git fails.
+pub(super) type GitOutput = Receiver<io::Result<Bytes>>;
+
+/// Spawns git. Dropping the output terminates the process.
+pub(super) fn start(
+    run: GitInvocation<'_>,
+    input: Option<GitRequestBody>,
+) -> io::Result<GitOutput> {
+    let mut command = git_setup::git();
+    command
+        .args(run.args)
+        .arg(run.repo)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    if let Some(protocol) = run.protocol {
+        command.env("GIT_PROTOCOL", protocol);
+    }
+    let push = run.push.map(|(gateway, session)| {
+        command.env(hook::ENV_DIR, &gateway.hook_socket);
+        command.env(git_setup::ENV_PROGRAM, &gateway.hook_program);
+        command.env(hook::ENV_PUSH, session.key());
+        session
+    });
+    let mut child = Command::from(command)
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()?;
+    if let Some(stderr) = child.stderr.take() {
+        tokio::spawn(log(stderr));
+    }
+    let (send, output) = channel(QUEUED_BUFFERS);
+    let group = child
+        .id()
+        .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let group = GitProcessGroup { child, group, push };
+    tokio::spawn(async move {
+        let kept = run.permit;
+        if let Err(error) = drive(group, input, &send).await {
+            tracing::debug!(%error, "git process failed or was aborted");
+            let _ = tokio::time::timeout(LINGER, send.send(Err(error))).await;
+        }
+        drop(kept);
+    });
+    Ok(output)
+}
+
+/// A git process and any child processes.
+struct GitProcessGroup {
+    child: Child,
+    group: Option<Pid>,
+    push: Option<PushSession>,
+}
+
+impl GitProcessGroup {
+    /// Terminates the group. The caller has already closed stdin.
+    async fn terminate(mut self, stdout: Option<ChildStdout>) {
+        let push = self.push.take().and_then(PushSession::stop);
+        if push.is_some() {
+            // receive-pack cleans up the quarantine after EOF or a refused hook, but not after a
+            // signal. Drain stdout so git can report the failure and exit.
+            let _ = tokio::time::timeout(GRACE, async {
+                if let Some(mut stdout) = stdout {
+                    let _ = tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await;
+                }
+                self.child.wait().await
+            })
+            .await;
+        }
+        if let Some(group) = self.group
+            && matches!(self.child.try_wait(), Ok(None))
+        {
+            let _ = kill_process_group(group, Signal::TERM);
+            if tokio::time::timeout(GRACE, self.child.wait())
+                .await
+                .is_err()
+            {
+                let _ = kill_process_group(group, Signal::KILL);
+                let _ = self.child.wait().await;
+            }
+        }
+        if let Some(push) = push {
+            push.sweep();
+        }
+    }
+}
+
+/// Tracks the time of the last transferred byte.
+#[derive(Clone)]
+struct StallDetector {
+    begin: Instant,
+    last_ms: Arc<AtomicU64>,
+}
+
+impl StallDetector {
+    fn new() -> Self {
+        Self {
+            begin: Instant::now(),
+            last_ms: Arc::default(),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn record_progress(&self) {
+        self.last_ms.store(self.now_ms(), Ordering::Relaxed);
+    }
+
+    /// Resolves after [`STALL_TIMEOUT`] without progress.
+    async fn stalled(&self) {
+        let limit = u64::try_from(STALL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+        loop {
+            let silent = self.now_ms() - self.last_ms.load(Ordering::Relaxed).min(self.now_ms());
+            if silent >= limit {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(limit - silent)).await;
+        }
+    }
+}
+
+async fn drive(
+    mut group: GitProcessGroup,
+    input: Option<GitRequestBody>,
+    send: &Sender<io::Result<Bytes>>,
+) -> io::Result<()> {
+    let (stdin, mut stdout) = (group.child.stdin.take(), group.child.stdout.take());
+    let done = {
+        let activity = StallDetector::new();
+        let feed = feed(input, stdin, &activity);
+        let drain = drain(stdout.as_mut(), send, &activity);
+        tokio::pin!(feed, drain);
+        let mut fed = false;
+        let done = loop {
+            tokio::select! {
+                done = &mut feed, if !fed => {
+                    fed = true;
+                    if let Err(e) = done {
+                        break Err(e);
+                    }
+                }
+                done = &mut drain => break done,
+                () = send.closed() => break Err(io::Error::other("the client disconnected")),
+                () = activity.stalled() => break Err(io::ErrorKind::TimedOut.into()),
+            }
+        };
+        if done.is_ok() && !fed {
+            // A client still sending would miss the response if the connection closed now.
+            let _ = tokio::time::timeout(LINGER, feed).await;
+        }
+        done
+    };
+    if let Err(e) = done {
+        group.terminate(stdout).await;
+        return Err(e);
+    }
+    let status = group.child.wait().await?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("git ended with {status}")))
+    }
+}
+
+/// Copies the request to git, discarding the remainder once git closes stdin.
+async fn feed(
+    input: Option<GitRequestBody>,
+    mut stdin: Option<ChildStdin>,
+    activity: &StallDetector,
+) -> io::Result<()> {
+    let Some(mut input) = input else {
+        return Ok(());
+    };
+    while let Some(data) = input.next().await? {
+        activity.record_progress();
+        if let Some(pipe) = &mut stdin
+            && pipe.write_all(&data).await.is_err()
+        {
+            stdin = None;
+        }
+        activity.record_progress();
+    }
+    Ok(())
+}
+
+/// Copies git's output to the response.
+async fn drain(
+    stdout: Option<&mut ChildStdout>,
+    send: &Sender<io::Result<Bytes>>,
+    activity: &StallDetector,
+) -> io::Result<()> {
+    let Some(stdout) = stdout else {
+        return Ok(());
+    };
+    let mut buffer = BytesMut::new();
+    loop {
+        buffer.reserve(READ_BYTES);
+        if stdout.read_buf(&mut buffer).await? == 0 {
+            return Ok(());
+        }
+        activity.record_progress();
+        send.send(Ok(buffer.split().freeze()))
+            .await
+            .map_err(|_| io::Error::other("the client disconnected"))?;
+        activity.record_progress();
+    }
+}
+
+/// Logs git's stderr in lines of bounded length.
+async fn log(stderr: impl tokio::io::AsyncRead + Unpin) {
+    let mut lines = BufReader::new(stderr);
+    loop {
+        let mut line = Vec::new();
+        match (&mut lines).take(4_096).read_until(b'\n', &mut line).await {
+            Ok(n) if n > 0 => {
+                let line = String::from_utf8_lossy(&line);
+                tracing::info!(target: "cellfs::git", "{}", line.trim_end());
+            }
+            _ => return,
+        }
+    }
+}

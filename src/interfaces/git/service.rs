@@ -1,0 +1,612 @@
+//! The routes of smart HTTP: `info/refs`, `git-upload-pack`, `git-receive-pack` and
+//! `git-upload-archive`.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::StreamExt;
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::body::GitRequestBody;
+use super::child::{self, GitInvocation, GitOutput};
+use super::notice::ClientNotice;
+use super::screen::{self, UploadPackRequest};
+use super::session::ActivePush;
+use super::slots::ProcessPool;
+use super::{GitGateway, GitRefusal, PushAdmission, pkt, push_refs};
+use crate::base::access::AccessRights;
+use crate::base::id::VolumeName;
+use crate::interfaces::http::{
+    ResponseBody, build_response, request_token, stream, text, unauthorized, with_allow,
+};
+
+/// The part of a request that is read before the request gets a process slot.
+const PREFIX_BYTES: usize = 64 << 10;
+/// How long a client may take to send that part, or the rest of a fetch request.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The `shallow` lines of a push that the host can take: about 5,000.
+const SHALLOW_BYTES_MAX: usize = 256 << 10;
+/// Maximum decoded size of a fetch request. Enough for about 600,000 ids.
+const FETCH_BYTES_MAX: u64 = 32 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum GitService {
+    UploadPack,
+    ReceivePack,
+    UploadArchive,
+}
+
+impl GitService {
+    fn parse(name: &str) -> Option<Self> {
+        match name {
+            "git-upload-pack" => Some(Self::UploadPack),
+            "git-receive-pack" => Some(Self::ReceivePack),
+            "git-upload-archive" => Some(Self::UploadArchive),
+            _ => None,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::UploadPack => "upload-pack",
+            Self::ReceivePack => "receive-pack",
+            Self::UploadArchive => "upload-archive",
+        }
+    }
+}
+
+/// A parsed smart HTTP route.
+#[derive(Debug, PartialEq, Eq)]
+struct GitRoute {
+    volume: VolumeName,
+    service: GitService,
+    /// Whether the request is for `info/refs` instead of the service.
+    is_info_refs: bool,
+}
+
+type GitErrorResponse = Box<Response<ResponseBody>>;
+
+pub(super) async fn call(
+    gateway: &GitGateway,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
+    match serve(gateway, request).await {
+        Ok(r) => r,
+        Err(r) => *r,
+    }
+}
+
+async fn serve(
+    gateway: &GitGateway,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let query = request.uri().query().unwrap_or("");
+    let target = parse_route(request.method(), request.uri().path(), query)?;
+    let token = request_token(request.headers()).ok_or_else(|| Box::new(unauthorized()))?;
+    let rights = authorize(gateway, &token, &target)?;
+    if target.is_info_refs {
+        info_refs(gateway, &request, target).await
+    } else {
+        run_service(gateway, request, target, token, rights).await
+    }
+}
+
+fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, GitErrorResponse> {
+    let not_found = || {
+        error_response(
+            StatusCode::NOT_FOUND,
+            "not found: git repositories are at /VOLUME.git\n",
+        )
+    };
+    let (volume, rest) = path
+        .strip_prefix('/')
+        .and_then(|p| p.split_once(".git/"))
+        .ok_or_else(not_found)?;
+    let volume = volume.parse().map_err(|_| not_found())?;
+    let (service, refs, wanted) = match rest {
+        "info/refs" => {
+            let service = query.split('&').find_map(|p| p.strip_prefix("service="));
+            let dumb = "only smart HTTP is supported: info/refs?service=git-upload-pack\n";
+            let service = service
+                .and_then(GitService::parse)
+                .filter(|service| *service != GitService::UploadArchive)
+                .ok_or_else(|| error_response(StatusCode::FORBIDDEN, dumb))?;
+            (service, true, "GET, HEAD")
+        }
+        other => (
+            GitService::parse(other).ok_or_else(not_found)?,
+            false,
+            "POST",
+        ),
+    };
+    if !wanted.split(", ").any(|allowed| method == allowed) {
+        let why = format!("method not allowed: use {wanted}\n");
+        return Err(Box::new(with_allow(
+            text(StatusCode::METHOD_NOT_ALLOWED, why),
+            wanted,
+        )));
+    }
+    Ok(GitRoute {
+        volume,
+        service,
+        is_info_refs: refs,
+    })
+}
+
+fn authorize(
+    gateway: &GitGateway,
+    token: &str,
+    target: &GitRoute,
+) -> Result<AccessRights, GitErrorResponse> {
+    let forbid = |why: String| error_response(StatusCode::FORBIDDEN, why + "\n");
+    let grant = gateway.host.access(token);
+    let grant = grant.ok_or_else(|| Box::new(unauthorized()))?;
+    grant.require_whole_volume(&target.volume).map_err(forbid)?;
+    if target.service == GitService::ReceivePack && grant.rights < AccessRights::Write {
+        let hint = grant.write_hint();
+        return Err(forbid(format!("this token may read but not push: {hint}")));
+    }
+    Ok(grant.rights)
+}
+
+/// Advertises the refs or, with protocol v2, the capabilities.
+async fn info_refs(
+    gateway: &GitGateway,
+    request: &Request<Incoming>,
+    target: GitRoute,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let protocol = protocol(request.headers(), target.service);
+    let v2 = is_v2(protocol);
+    let repo = match (
+        gateway.host.repo(&target.volume, false).await,
+        target.service,
+    ) {
+        (Err(GitRefusal::NotFound(_)), GitService::ReceivePack) => gateway.empty.clone(),
+        (other, _) => other.map_err(|r| refusal_response(&r))?,
+    };
+    if target.service == GitService::UploadPack && !v2 {
+        publish_main(gateway, &target.volume).await?;
+    }
+    let shown = match target.service {
+        GitService::ReceivePack => gateway.host.advertise_for_push(&target.volume).await,
+        _ => Ok(None),
+    };
+    let shown = shown.map_err(|r| refusal_response(&r))?;
+    let run = GitInvocation {
+        args: &[
+            target.service.name(),
+            "--stateless-rpc",
+            "--http-backend-info-refs",
+        ],
+        repo: &repo,
+        protocol,
+        push: None,
+        permit: acquire_permit(&gateway.listings).await?,
+    };
+    let mut output = child::start(run, None).map_err(|e| git_failure_response(&e))?;
+    let mut head = BytesMut::new();
+    if !v2 {
+        let line = format!("# service=git-{}\n", target.service.name());
+        head.put_slice(format!("{:04x}{line}0000", line.len() + 4).as_bytes());
+    }
+    if let Some(shown) = shown {
+        let list = push_refs::patch_ref_list(&mut output, &shown).await;
+        head.put_slice(&list.map_err(|e| git_failure_response(&e))?);
+    }
+    respond(
+        output,
+        head.freeze(),
+        target.service,
+        "advertisement",
+        ClientNotice::default(),
+    )
+    .await
+}
+
+/// Runs upload-pack or receive-pack for a POST request.
+async fn run_service(
+    gateway: &GitGateway,
+    request: Request<Incoming>,
+    target: GitRoute,
+    token: String,
+    rights: AccessRights,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let kind = format!("application/x-git-{}-request", target.service.name());
+    let (head, body) = request.into_parts();
+    if head
+        .headers
+        .get(header::CONTENT_TYPE)
+        .map(HeaderValue::as_bytes)
+        != Some(kind.as_bytes())
+    {
+        let why = format!("unsupported content type: use {kind}\n");
+        return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
+    }
+    let gzip = gzip(&head.headers)?;
+    let protocol = protocol(&head.headers, target.service);
+    let volume = target.volume;
+    let input = |limit| GitRequestBody::new(body, gzip, limit);
+    match target.service {
+        GitService::UploadPack => {
+            upload_pack(gateway, &volume, input(FETCH_BYTES_MAX), protocol, rights).await
+        }
+        GitService::ReceivePack => {
+            receive_pack(gateway, volume, token, input(u64::MAX), protocol).await
+        }
+        GitService::UploadArchive => {
+            upload_archive(gateway, &volume, input(PREFIX_BYTES as u64)).await
+        }
+    }
+}
+
+/// Lists refs or sends a pack, of exported objects only.
+async fn upload_pack(
+    gateway: &GitGateway,
+    volume: &VolumeName,
+    mut input: GitRequestBody,
+    protocol: Option<&str>,
+    rights: AccessRights,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let repo = gateway
+        .host
+        .repo(volume, false)
+        .await
+        .map_err(|r| refusal_response(&r))?;
+    let lists_refs = screen::lists_refs(peek(&mut input, PREFIX_BYTES).await?) && is_v2(protocol);
+    if lists_refs {
+        publish_main(gateway, volume).await?;
+    }
+    let permit = acquire_permit(if lists_refs {
+        &gateway.listings
+    } else {
+        &gateway.fetches
+    })
+    .await?;
+    let request = whole_request(&mut input).await?;
+    if screen::uses_sha256(request) {
+        return Err(git_error(GitService::UploadPack, screen::SHA256_REFUSAL));
+    }
+    let fetch = UploadPackRequest::parse(request);
+    let verdict = gateway
+        .host
+        .screen_fetch(volume, fetch.clone())
+        .await
+        .map_err(|r| refusal_response(&r))?;
+    if let Some(id) = fetch
+        .wants
+        .iter()
+        .find(|id| verdict.unexported.contains(*id))
+    {
+        return Err(git_error(
+            GitService::UploadPack,
+            &format!("upload-pack: not our ref {id}"),
+        ));
+    }
+    let report = push_refs::parse_fetch(request).filter(|_| rights >= AccessRights::Write);
+    screen::mask_haves(request, &verdict.unexported);
+    let run = GitInvocation {
+        args: &["upload-pack", "--stateless-rpc"],
+        repo: &repo,
+        protocol,
+        push: None,
+        permit,
+    };
+    let mut output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
+    if let Some(report) = report {
+        output = push_refs::report_fetch(output, gateway.host.clone(), volume.clone(), report);
+    }
+    respond(
+        output,
+        Bytes::new(),
+        GitService::UploadPack,
+        "result",
+        ClientNotice::new(&verdict),
+    )
+    .await
+}
+
+/// Receives a push, which creates the volume if necessary.
+async fn receive_pack(
+    gateway: &GitGateway,
+    volume: VolumeName,
+    token: String,
+    mut input: GitRequestBody,
+    protocol: Option<&str>,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let start = peek(&mut input, b"0000".len() + 1).await?;
+    if screen::uses_sha256(start) {
+        return Err(git_error(GitService::ReceivePack, screen::SHA256_REFUSAL));
+    }
+    // Before a large push, git probes authorization with a lone flush packet.
+    let is_probe = &*start == b"0000";
+    let repo = match is_probe {
+        true => gateway.empty.clone(),
+        false => gateway
+            .host
+            .repo(&volume, true)
+            .await
+            .map_err(|r| refusal_response(&r))?,
+    };
+    let permit = acquire_permit(&gateway.pushes).await?;
+    let admission = match is_probe {
+        true => PushAdmission::default(),
+        false => admit_push(gateway, &volume, &mut input).await?,
+    };
+    let push = ActivePush {
+        _admission: admission,
+        volume,
+        token,
+        repo: repo.clone(),
+        ref_count: None,
+    };
+    let session = gateway
+        .sessions
+        .begin(push)
+        .map_err(|e| git_failure_response(&e))?;
+    let run = GitInvocation {
+        args: &["receive-pack", "--stateless-rpc"],
+        repo: &repo,
+        protocol,
+        push: Some((gateway, session)),
+        permit,
+    };
+    let output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
+    respond(
+        output,
+        Bytes::new(),
+        GitService::ReceivePack,
+        "result",
+        ClientNotice::for_push(),
+    )
+    .await
+}
+
+/// Asks the host for its terms. If the host takes the client's `shallow` lines, git must not see
+/// them: git would refuse the push, or write the repository's list of shallow commits itself.
+async fn admit_push(
+    gateway: &GitGateway,
+    volume: &VolumeName,
+    input: &mut GitRequestBody,
+) -> Result<PushAdmission, GitErrorResponse> {
+    let (mut shallow, mut length) = (Vec::new(), 0);
+    while length < SHALLOW_BYTES_MAX {
+        // A command of at least this length follows the last `shallow` line.
+        let (more, bytes) =
+            screen::leading_shallow_lines(&peek(input, length + 64).await?[length..]);
+        if more.is_empty() {
+            break;
+        }
+        shallow.extend(more);
+        length += bytes;
+    }
+    let admission = gateway.host.begin_push(volume, shallow).await;
+    let admission = admission.map_err(|r| refusal_response(&r))?;
+    input.skip(if admission.accepts_shallow { length } else { 0 });
+    Ok(admission)
+}
+
+/// Serves `git archive --remote`.
+async fn upload_archive(
+    gateway: &GitGateway,
+    volume: &VolumeName,
+    mut input: GitRequestBody,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let repo = gateway
+        .host
+        .repo(volume, false)
+        .await
+        .map_err(|r| refusal_response(&r))?;
+    if screen::archives_hidden_ref(whole_request(&mut input).await?) {
+        let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
+        return Err(git_error(GitService::UploadArchive, why));
+    }
+    publish_main(gateway, volume).await?;
+    let run = GitInvocation {
+        args: &["upload-archive"],
+        repo: &repo,
+        protocol: None,
+        push: None,
+        permit: acquire_permit(&gateway.fetches).await?,
+    };
+    let output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
+    respond(
+        output,
+        Bytes::new(),
+        GitService::UploadArchive,
+        "result",
+        ClientNotice::default(),
+    )
+    .await
+}
+
+async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], GitErrorResponse> {
+    tokio::time::timeout(WAIT_TIMEOUT, input.peek(length))
+        .await
+        .map_err(|_| {
+            error_response(
+                StatusCode::REQUEST_TIMEOUT,
+                "the request did not arrive in time\n",
+            )
+        })?
+        .map_err(|e| error_response(StatusCode::BAD_REQUEST, format!("{e}\n")))
+}
+
+async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitErrorResponse> {
+    let request = peek(input, usize::MAX).await?;
+    if !screen::is_well_formed(request) {
+        return Err(error_response(
+            StatusCode::BAD_REQUEST,
+            "the request is not a sequence of git pkt-lines\n",
+        ));
+    }
+    Ok(request)
+}
+
+/// Refuses within git's protocol. git does not show the body of an HTTP error to a POST.
+fn git_error(service: GitService, why: &str) -> GitErrorResponse {
+    let kind = match service {
+        GitService::UploadPack => "application/x-git-upload-pack-result",
+        GitService::ReceivePack => "application/x-git-receive-pack-result",
+        GitService::UploadArchive => "application/x-git-upload-archive-result",
+    };
+    Box::new(build_response(
+        StatusCode::OK,
+        kind,
+        pkt::line(&format!("ERR {why}")),
+    ))
+}
+
+async fn publish_main(gateway: &GitGateway, volume: &VolumeName) -> Result<(), GitErrorResponse> {
+    let done = gateway.host.publish_main(volume).await;
+    done.map_err(|r| refusal_response(&r))
+}
+
+async fn acquire_permit(pool: &ProcessPool) -> Result<OwnedSemaphorePermit, GitErrorResponse> {
+    pool.acquire().await.map_err(|r| refusal_response(&r))
+}
+
+/// Returns the `Git-Protocol` header if well formed. receive-pack has no version 2.
+fn protocol(headers: &HeaderMap, service: GitService) -> Option<&str> {
+    let value = headers.get("git-protocol")?.to_str().ok()?;
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"=:._-".contains(&b);
+    let ok = value.len() <= 200 && value.bytes().all(plain);
+    (ok && !(service == GitService::ReceivePack && is_v2(Some(value)))).then_some(value)
+}
+
+fn is_v2(protocol: Option<&str>) -> bool {
+    protocol.is_some_and(|p| p.split(':').any(|w| w == "version=2"))
+}
+
+fn gzip(headers: &HeaderMap) -> Result<bool, GitErrorResponse> {
+    match headers
+        .get(header::CONTENT_ENCODING)
+        .map(HeaderValue::as_bytes)
+    {
+        None | Some(b"identity") => Ok(false),
+        Some(b"gzip" | b"x-gzip") => Ok(true),
+        Some(_) => Err(error_response(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported content encoding: use gzip or none\n",
+        )),
+    }
+}
+
+/// Waits for git's first output before responding, so an early failure yields an error status.
+async fn respond(
+    mut output: GitOutput,
+    head: Bytes,
+    service: GitService,
+    what: &str,
+    mut notice: ClientNotice,
+) -> Result<Response<ResponseBody>, GitErrorResponse> {
+    let first = match output.recv().await {
+        Some(Ok(data)) => data,
+        Some(Err(e)) => return Err(git_failure_response(&e)),
+        None => Bytes::new(),
+    };
+    let rest = futures::stream::unfold(output, |mut output| async move {
+        output.recv().await.map(|data| (data, output))
+    });
+    let begin = [head, first]
+        .into_iter()
+        .filter(|b| !b.is_empty())
+        .map(Ok::<_, io::Error>);
+    let pieces = futures::stream::iter(begin).chain(rest);
+    let body = stream(pieces.map(move |data| Ok(notice.filter(data?))));
+    let mut r = Response::new(body);
+    let kind = format!("application/x-git-{}-{what}", service.name());
+    let h = r.headers_mut();
+    if let Ok(kind) = kind.parse() {
+        h.insert(header::CONTENT_TYPE, kind);
+    }
+    for (name, value) in [
+        (header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT"),
+        (header::PRAGMA, "no-cache"),
+        (
+            header::CACHE_CONTROL,
+            "no-cache, max-age=0, must-revalidate",
+        ),
+    ] {
+        h.insert(name, HeaderValue::from_static(value));
+    }
+    Ok(r)
+}
+
+fn error_response(status: StatusCode, why: impl Into<String>) -> GitErrorResponse {
+    Box::new(text(status, why))
+}
+
+fn git_failure_response(e: &io::Error) -> GitErrorResponse {
+    tracing::warn!(error = %e, "git failed");
+    let why = format!("git failed on this node: {e}\n");
+    error_response(StatusCode::INTERNAL_SERVER_ERROR, why)
+}
+
+fn refusal_response(refusal: &GitRefusal) -> GitErrorResponse {
+    let status = match refusal {
+        GitRefusal::NotFound(_) => StatusCode::NOT_FOUND,
+        GitRefusal::Refused(_) => StatusCode::FORBIDDEN,
+        GitRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
+        GitRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    let mut r = text(status, format!("{refusal}\n"));
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        r.headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+    }
+    Box::new(r)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_smart_http_routes_exist() {
+        let at = |m: Method, p: &str, q: &str| {
+            parse_route(&m, p, q)
+                .map(|t| (t.volume.to_string(), t.service, t.is_info_refs))
+                .map_err(|r| r.status().as_u16())
+        };
+        let up = "service=git-upload-pack";
+        assert_eq!(
+            at(Method::GET, "/a.git/info/refs", up),
+            Ok(("a".to_owned(), GitService::UploadPack, true))
+        );
+        assert_eq!(
+            at(Method::POST, "/a.git/git-receive-pack", ""),
+            Ok(("a".to_owned(), GitService::ReceivePack, false))
+        );
+        for (m, p, q, status) in [
+            (Method::GET, "/a.git/info/refs", "", 403),
+            (Method::GET, "/a.git/info/refs", "service=git-evil", 403),
+            (Method::POST, "/a.git/info/refs", up, 405),
+            (Method::GET, "/a.git/git-upload-pack", "", 405),
+            (Method::GET, "/a.git/HEAD", "", 404),
+            (Method::GET, "/../a.git/info/refs", up, 404),
+            (Method::GET, "/a.git.git/info/refs", up, 404),
+            (Method::GET, "/%2e.git/info/refs", up, 404),
+            (Method::GET, "/", "", 404),
+        ] {
+            assert_eq!(at(m, p, q), Err(status), "{p}?{q}");
+        }
+    }
+
+    #[test]
+    fn protocols_are_checked_before_git_sees_them() {
+        let with = |v: &str| {
+            let mut h = HeaderMap::new();
+            h.insert("git-protocol", v.parse().expect("a value"));
+            h
+        };
+        let v2 = with("version=2");
+        assert_eq!(protocol(&v2, GitService::UploadPack), Some("version=2"));
+        assert_eq!(protocol(&v2, GitService::ReceivePack), None);
+        assert_eq!(protocol(&with("a b"), GitService::UploadPack), None);
+        assert!(is_v2(Some("x:version=2")) && !is_v2(Some("version=22")) && !is_v2(None));
+    }
+}

@@ -1,0 +1,294 @@
+//! Routing and authorization for the git-lfs API.
+
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap};
+use hyper::http::uri::Authority;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::wire::{
+    LfsErrorResponse, LfsHandlerResult, error_response, refusal_response, unauthorized,
+};
+use super::{LfsGateway, LfsId, LfsRefusal, WAIT_TIMEOUT, batch, locking, transfer};
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::id::VolumeName;
+use crate::interfaces::http::{HttpPeer, ResponseBody, parse_credentials, with_allow};
+
+/// The API path prefix following the volume name.
+const ROOT: &str = ".git/info/lfs/";
+
+/// A parsed git-lfs route.
+#[derive(Debug, PartialEq, Eq)]
+enum LfsRoute {
+    Batch,
+    Download(LfsId),
+    Upload(LfsId),
+    Verify,
+    Lock,
+    Locks,
+    LocksVerify,
+    Unlock(u64),
+}
+
+/// An authenticated client.
+#[derive(Debug)]
+pub(super) struct LfsCaller {
+    /// The permissions of the client's token.
+    pub(super) grant: AccessGrant,
+    /// The owner name for the client's locks.
+    pub(super) name: String,
+}
+
+impl LfsCaller {
+    /// Checks for write access.
+    ///
+    /// # Errors
+    /// Returns a 403 response for a read-only token.
+    pub(super) fn require_write(&self, what: &str) -> Result<(), LfsErrorResponse> {
+        if self.grant.rights >= AccessRights::Write {
+            return Ok(());
+        }
+        let hint = self.grant.write_hint();
+        let why = format!("this token may read but not {what}: {hint}");
+        Err(error_response(StatusCode::FORBIDDEN, why))
+    }
+}
+
+/// Returns whether `path` belongs to the git-lfs API.
+pub(super) fn is_lfs(path: &str) -> bool {
+    let inside = path.strip_prefix('/').and_then(|p| p.split_once(ROOT));
+    inside.is_some_and(|(volume, _)| !volume.contains('/'))
+}
+
+pub(super) async fn call(
+    gateway: &LfsGateway,
+    request: Request<Incoming>,
+    peer: HttpPeer,
+) -> Response<ResponseBody> {
+    match serve(gateway, request, peer).await {
+        Ok(r) => r,
+        Err(r) => *r,
+    }
+}
+
+async fn serve(
+    gateway: &LfsGateway,
+    request: Request<Incoming>,
+    peer: HttpPeer,
+) -> LfsHandlerResult {
+    let (volume, route) = parse_route(request.method(), request.uri().path())?;
+    let caller = authenticate(gateway, request.headers(), &volume)?;
+    match route {
+        LfsRoute::Batch => {
+            let base = base_url(request.uri(), request.headers(), peer, &volume)?;
+            batch::handle(gateway, request, &volume, &caller, &base).await
+        }
+        LfsRoute::Download(id) => transfer::download(gateway, &request, &volume, id).await,
+        LfsRoute::Upload(id) => {
+            caller.require_write("upload")?;
+            transfer::upload(gateway, request, &volume, id).await
+        }
+        LfsRoute::Verify => {
+            caller.require_write("upload")?;
+            transfer::verify(gateway, request, &volume).await
+        }
+        LfsRoute::Lock => {
+            caller.require_write("lock")?;
+            locking::lock(gateway, request, &volume, &caller).await
+        }
+        LfsRoute::Locks => locking::list(gateway, request.uri(), &volume).await,
+        LfsRoute::LocksVerify => {
+            caller.require_write("verify locks")?;
+            locking::verify(gateway, request, &volume, &caller).await
+        }
+        LfsRoute::Unlock(id) => {
+            caller.require_write("unlock")?;
+            locking::unlock(gateway, request, &volume, &caller, id).await
+        }
+    }
+}
+
+fn parse_route(method: &Method, path: &str) -> Result<(VolumeName, LfsRoute), LfsErrorResponse> {
+    let not_found = || error_response(StatusCode::NOT_FOUND, "no such git-lfs endpoint");
+    let (volume, rest) = path
+        .strip_prefix('/')
+        .and_then(|p| p.split_once(ROOT))
+        .ok_or_else(not_found)?;
+    let volume = volume.parse().map_err(|_| not_found())?;
+    let words: Vec<&str> = rest.splitn(4, '/').collect();
+    let (route, wanted) = match (words.as_slice(), method) {
+        (["objects", "batch"], _) => (LfsRoute::Batch, &Method::POST),
+        (["objects", "verify"], _) => (LfsRoute::Verify, &Method::POST),
+        (["objects", id], m) => {
+            let id = id.parse().map_err(|_| not_found())?;
+            if m == Method::PUT {
+                (LfsRoute::Upload(id), &Method::PUT)
+            } else {
+                (LfsRoute::Download(id), &Method::GET)
+            }
+        }
+        (["locks"], &Method::POST) => (LfsRoute::Lock, &Method::POST),
+        (["locks"], _) => (LfsRoute::Locks, &Method::GET),
+        (["locks", "verify"], _) => (LfsRoute::LocksVerify, &Method::POST),
+        (["locks", id, "unlock"], _) => {
+            let id = id.parse().map_err(|_| not_found())?;
+            (LfsRoute::Unlock(id), &Method::POST)
+        }
+        _ => return Err(not_found()),
+    };
+    // Treat HEAD as GET. hyper omits the body.
+    if method != wanted && !(*wanted == Method::GET && method == Method::HEAD) {
+        let allowed = match route {
+            LfsRoute::Download(_) => "GET, HEAD, PUT",
+            LfsRoute::Locks => "GET, HEAD, POST",
+            _ => "POST",
+        };
+        let response = error_response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("only {allowed} here"),
+        );
+        return Err(Box::new(with_allow(*response, allowed)));
+    }
+    Ok((volume, route))
+}
+
+fn authenticate(
+    gateway: &LfsGateway,
+    headers: &HeaderMap,
+    volume: &VolumeName,
+) -> Result<LfsCaller, LfsErrorResponse> {
+    let credentials = parse_credentials(headers).ok_or_else(unauthorized)?;
+    let grant = gateway.host.access(&credentials.token);
+    let grant = grant.ok_or_else(unauthorized)?;
+    grant
+        .require_whole_volume(volume)
+        .map_err(|why| error_response(StatusCode::FORBIDDEN, why))?;
+    // The client chooses the user name freely, so a named token's locks also carry the token's name.
+    let name = match (credentials.name, grant.is_named) {
+        (Some(user), true) => format!("{user} ({})", grant.name),
+        (None, true) => grant.name.clone(),
+        (user, false) => user.unwrap_or_else(|| "cell".to_owned()),
+    };
+    Ok(LfsCaller { grant, name })
+}
+
+/// Builds the API base URL from the scheme and host used by the client.
+fn base_url(
+    uri: &Uri,
+    headers: &HeaderMap,
+    peer: HttpPeer,
+    volume: &VolumeName,
+) -> Result<String, LfsErrorResponse> {
+    let host = headers.get(header::HOST).and_then(|h| h.to_str().ok());
+    let host = host.or_else(|| uri.authority().map(Authority::as_str));
+    let host = host.and_then(|h| h.parse::<Authority>().ok());
+    let host = host.filter(|h| !h.as_str().contains('@'));
+    let host = host.ok_or_else(|| {
+        let why = "a valid Host header is required to build object URLs";
+        error_response(StatusCode::BAD_REQUEST, why)
+    })?;
+    let scheme = if peer.secure { "https" } else { "http" };
+    Ok(format!("{scheme}://{host}/{volume}.git/info/lfs"))
+}
+
+/// Waits for a free transfer slot.
+pub(super) async fn acquire_slot(
+    slots: &Arc<Semaphore>,
+) -> Result<OwnedSemaphorePermit, LfsErrorResponse> {
+    let waiting = Arc::clone(slots).acquire_owned();
+    match tokio::time::timeout(WAIT_TIMEOUT, waiting).await {
+        Ok(Ok(slot)) => Ok(slot),
+        _ => Err(refusal_response(&LfsRefusal::Busy(
+            "too many transfers at once".to_owned(),
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+
+    fn at(method: &Method, path: &str) -> Result<LfsRoute, u16> {
+        let done = parse_route(method, path);
+        done.map(|(_, r)| r).map_err(|r| r.status().as_u16())
+    }
+
+    #[test]
+    fn only_the_routes_of_the_api_exist() {
+        let (get, put, post) = (Method::GET, Method::PUT, Method::POST);
+        let object = format!("/a.git/info/lfs/objects/{ID}");
+        for (method, path, route) in [
+            (&post, "/a.git/info/lfs/objects/batch", LfsRoute::Batch),
+            (&post, "/a.git/info/lfs/objects/verify", LfsRoute::Verify),
+            (&get, &object, LfsRoute::Download(LfsId::EMPTY)),
+            (&Method::HEAD, &object, LfsRoute::Download(LfsId::EMPTY)),
+            (&put, &object, LfsRoute::Upload(LfsId::EMPTY)),
+            (&post, "/a.git/info/lfs/locks", LfsRoute::Lock),
+            (&get, "/a.git/info/lfs/locks", LfsRoute::Locks),
+            (&post, "/a.git/info/lfs/locks/verify", LfsRoute::LocksVerify),
+            (&post, "/a.git/info/lfs/locks/7/unlock", LfsRoute::Unlock(7)),
+        ] {
+            assert_eq!(at(method, path), Ok(route), "{method} {path}");
+        }
+        for (method, path, status) in [
+            (&get, "/a.git/info/lfs/objects/batch", 405),
+            (&post, object.as_str(), 405),
+            (&put, "/a.git/info/lfs/locks", 405),
+            (&get, "/a.git/info/lfs/", 404),
+            (&get, "/a.git/info/lfs/objects/../../HEAD", 404),
+            (&put, "/a.git/info/lfs/objects/..", 404),
+            (&put, "/a.git/info/lfs/objects/%2e%2e%2fx", 404),
+            (&put, "/../a.git/info/lfs/objects/batch", 404),
+            (&post, "/%2e.git/info/lfs/objects/batch", 404),
+            (&post, "/a.git/info/lfs/locks/-1/unlock", 404),
+            (&post, "/a.git/info/lfs/locks/1/unlock/2", 404),
+        ] {
+            assert_eq!(at(method, path), Err(status), "{method} {path}");
+        }
+        let long = format!("{object}/{ID}");
+        assert_eq!(at(&get, &long), Err(404));
+    }
+
+    #[test]
+    fn only_lfs_paths_are_claimed() {
+        assert!(is_lfs("/a.git/info/lfs/"));
+        assert!(is_lfs("/%2e.git/info/lfs/x"));
+        for path in [
+            "/",
+            "/a.git/info/refs",
+            "/a.git/info/lfs",
+            "/x/a.git/info/lfs/x",
+            "a.git/info/lfs/",
+        ] {
+            assert!(!is_lfs(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn base_url_uses_the_request_host_and_scheme() {
+        let volume: VolumeName = "a".parse().expect("a name");
+        let with = |host: &str, secure| {
+            let mut h = HeaderMap::new();
+            h.insert(header::HOST, host.parse().expect("a value"));
+            let addr = ([127, 0, 0, 1], 1).into();
+            let base = base_url(
+                &Uri::from_static("/"),
+                &h,
+                HttpPeer { addr, secure },
+                &volume,
+            );
+            base.map_err(|r| r.status().as_u16())
+        };
+        let want = "https://files.example:3838/a.git/info/lfs";
+        assert_eq!(with("files.example:3838", true).as_deref(), Ok(want));
+        let want = "http://[::1]:8/a.git/info/lfs";
+        assert_eq!(with("[::1]:8", false).as_deref(), Ok(want));
+        for bad in ["", "a b", "a/b", "x@y", "a\"b"] {
+            assert_eq!(with(bad, false), Err(400), "{bad}");
+        }
+    }
+}

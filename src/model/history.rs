@@ -1,0 +1,213 @@
+//! History queries: snapshots of a volume, file logs, merge reports, and the changes for a restore.
+//!
+//! Record commits are the only data source. The caches have a fixed size and are separate from the
+//! mounts' caches, so browsing history does not slow down current work. Walks go from newest to
+//! oldest in stamp order, which respects causality, and stop as early as possible.
+//!
+//! Invariants: the module never writes. A restore is returned as changes for the volume to commit,
+//! so history is never rewritten. Nodes with the same commits give the same answers, except about the
+//! times of commits from wrong clocks. Threads: any.
+
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use lru::LruCache;
+
+use crate::base::commit_time::CommitTime;
+use crate::base::id::{NodeId, Oid};
+use crate::base::stamp::Stamp;
+use crate::base::sync::lock;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::commit;
+use crate::model::record::commit::RecordCommit;
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordError, RecordStore};
+use crate::storage::chunk::manifest;
+use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::storage::git::repo::{BareRepo, StoredHistory};
+
+pub mod conflicts;
+pub mod error;
+mod expired;
+pub mod file;
+mod log;
+pub mod merges;
+mod paging;
+pub mod resolve;
+pub mod restore;
+pub mod snapshot;
+mod spec;
+mod timeline;
+mod version;
+
+pub use error::HistoryError;
+pub use log::LocalLogEntry;
+pub use timeline::CommitOrigin;
+
+/// Result of a history query.
+pub type HistoryResult<T> = Result<T, HistoryError>;
+
+/// Callback that stages a blob for the next commit.
+pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 'a;
+
+/// Capacity of the commit cache, at 250 bytes per commit.
+const CACHED_COMMITS_MAX: usize = 32_768;
+/// Number of directories whose conflict copies are remembered between the pages of a listing.
+const PAGED_DIRECTORIES_MAX: usize = 64;
+/// Cache size for trie nodes, per trie.
+const NODES_BYTES_MAX: usize = 4 << 20;
+
+/// The parts of a record commit needed for history walks.
+#[derive(Debug)]
+pub struct HistoryCommit {
+    /// The record commit's id.
+    pub id: Oid,
+    /// The commit's dot and time.
+    pub stamp: Stamp,
+    /// The authoring node.
+    pub node: NodeId,
+    /// The corresponding content commit.
+    pub content: Option<Oid>,
+    /// The state after the commit.
+    pub state: RecordState,
+    /// Number of file ids allocated on the branch.
+    pub births: u64,
+    /// The parent record commits.
+    pub frontier: Vec<Oid>,
+    /// Whether the history is cut below the commit.
+    pub lacks_parents: bool,
+}
+
+impl From<RecordCommit> for HistoryCommit {
+    fn from(c: RecordCommit) -> Self {
+        Self {
+            lacks_parents: c.lacks_parents(),
+            id: c.id,
+            stamp: c.head.stamp,
+            node: c.head.node,
+            content: c.head.content,
+            state: c.state,
+            births: c.head.files_created,
+            frontier: c.frontier,
+        }
+    }
+}
+
+/// A volume's current view, as the starting point of history queries.
+#[derive(Debug, Clone)]
+pub struct HistoryTip {
+    /// The frontier.
+    pub heads: Vec<Oid>,
+    /// The merged state.
+    pub state: RecordState,
+    /// The view's content commit.
+    pub commit: Option<Oid>,
+    /// Derived objects that are not on disk, layered over the repository.
+    pub stage: Arc<MemoryStore>,
+}
+
+struct HistoryCaches {
+    /// Keyed also by the repository's count of removals, which change the parents of commits.
+    commits: Mutex<LruCache<(u64, Oid), Arc<HistoryCommit>>>,
+    records: TrieCache,
+    /// The conflicts of the most recently queried state.
+    conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
+    listings: Mutex<snapshot::ListingCache>,
+    copy_names: Mutex<LruCache<snapshot::ListingCacheKey, paging::CopyNames>>,
+}
+
+/// The history of a volume. Clones share the caches.
+#[derive(Clone)]
+pub struct VolumeHistory {
+    repo: Arc<BareRepo>,
+    caches: Arc<HistoryCaches>,
+}
+
+impl std::fmt::Debug for VolumeHistory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("VolumeHistory").finish_non_exhaustive()
+    }
+}
+
+impl VolumeHistory {
+    /// Creates a history reader for a repository.
+    #[must_use]
+    pub fn new(repo: Arc<BareRepo>) -> Self {
+        let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
+        Self {
+            repo,
+            caches: Arc::new(HistoryCaches {
+                commits: Mutex::new(LruCache::new(n(CACHED_COMMITS_MAX))),
+                records: TrieCache::new(NODES_BYTES_MAX),
+                conflicts: Mutex::default(),
+                listings: Mutex::default(),
+                copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
+            }),
+        }
+    }
+
+    /// Returns the time of a commit.
+    #[must_use]
+    pub fn time_of(&self, stamp: Stamp) -> CommitTime {
+        self.repo.commit_times().time_of(stamp)
+    }
+
+    /// Returns a record source over `objs` that uses the history's cache.
+    pub(crate) fn source<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
+        RecordStore::new(objs, &self.caches.records)
+    }
+
+    fn listings(&self) -> MutexGuard<'_, snapshot::ListingCache> {
+        lock(&self.caches.listings)
+    }
+
+    /// Returns an empty stage for derived objects.
+    fn stage(&self) -> Arc<MemoryStore> {
+        let below: Arc<dyn ObjectStore> = self.repo.clone();
+        Arc::new(MemoryStore::over(below))
+    }
+
+    /// Loads a record commit through the cache.
+    fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
+        let lock = || lock(&self.caches.commits);
+        let key = (self.repo.removals(), *id);
+        if let Some(s) = lock().get(&key) {
+            return Ok(s.clone());
+        }
+        let step = Arc::new(HistoryCommit::from(commit::decode(
+            &StoredHistory(&self.repo),
+            id,
+        )?));
+        lock().put(key, step.clone());
+        Ok(step)
+    }
+
+    /// Returns the size of an object on disk or in `stage`, or 0 for purged content.
+    ///
+    /// # Errors
+    /// Fails if the object is missing.
+    pub fn size(&self, stage: &MemoryStore, id: &Oid) -> HistoryResult<u64> {
+        if let Some(o) = stage.staged(id) {
+            return Ok(o.data.len() as u64);
+        }
+        match self.repo.size(id) {
+            Err(ObjectError::Purged(_)) => Ok(0),
+            size => Ok(size?),
+        }
+    }
+
+    /// Returns the size of a large file, or 0 if `head` is not a valid manifest head.
+    ///
+    /// # Errors
+    /// Fails if the object is missing.
+    pub fn large_size(&self, stage: &MemoryStore, head: &Oid) -> HistoryResult<u64> {
+        let head = stage.get(head, ObjectKind::Blob)?;
+        Ok(manifest::parse_head(&head).map_or(0, |h| h.len))
+    }
+}
+
+impl From<ObjectError> for HistoryError {
+    fn from(e: ObjectError) -> Self {
+        Self::Records(RecordError::Objects(e))
+    }
+}

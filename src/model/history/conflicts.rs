@@ -1,0 +1,279 @@
+//! Lists conflicts, with the versions and authors.
+//!
+//! A pass over the two tries finds the candidate names: files with several versions, versions
+//! marked as copies, and names with several files. Only the candidates are looked up, plus the
+//! contents of merged directories, where names can clash across directory ids. The result is cached
+//! until the state changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::{HistoryResult, HistoryTip, VolumeHistory};
+use crate::base::id::FileId;
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::base::stamp::{Dot, Stamp};
+use crate::base::sync::lock;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::RecordStore;
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::state::{NameEntry, RecordState};
+use crate::model::record::trie;
+use crate::model::record::trie::key::TrieKey;
+
+/// A name that several versions claim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PathConflict {
+    /// The contested path.
+    pub path: VolumePath,
+    /// The version shown at the path, or `None` if the main version was removed.
+    pub main: Option<PathConflictVersion>,
+    /// The versions shown as conflict copies.
+    pub copies: Vec<PathConflictVersion>,
+}
+
+/// A version involved in a conflict.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PathConflictVersion {
+    /// The path where the version is shown.
+    pub path: VolumePath,
+    /// `file`, `link` or `directory`.
+    pub kind: &'static str,
+    /// The id of the authoring node, or empty if unknown.
+    pub node: String,
+    /// The node's name at the time, or empty if unknown.
+    pub name: String,
+    /// Time of the write, in seconds since 1970.
+    pub time: i64,
+    /// Size in bytes.
+    pub size: u64,
+}
+
+/// Returns a kind's label in command output.
+#[must_use]
+pub fn kind_name(kind: FileKind) -> &'static str {
+    match kind {
+        FileKind::Dir => "directory",
+        FileKind::File | FileKind::Large => "file",
+        FileKind::Symlink => "link",
+        FileKind::Gitlink => "submodule",
+        FileKind::Fifo => "fifo",
+        FileKind::Socket => "socket",
+        FileKind::CharDevice(_) => "character device",
+        FileKind::BlockDevice(_) => "block device",
+        FileKind::Link(_) => "hard link",
+    }
+}
+
+/// Returns a directory's path, by following parents up to the root.
+pub(super) fn path_of(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    dir: FileId,
+) -> HistoryResult<VolumePath> {
+    let mut names = Vec::new();
+    let mut at = dir;
+    let mut visited = BTreeSet::new();
+    while at != FileId::ROOT && visited.insert(at) {
+        let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
+            break;
+        };
+        names.push(place.name);
+        at = place.parent;
+    }
+    names.reverse();
+    Ok(VolumePath::from_names(&names))
+}
+
+/// The ids of a directory and a name in the directory.
+type NameInDirs = (Vec<FileId>, EntryName);
+
+/// Returns the names that may have conflict copies.
+fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeSet<NameInDirs>> {
+    let all = TrieKey::of_id(FileId::ROOT);
+    let mut found: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
+    trie::visit::<Record>(src, state.ids, &all, 0, &mut |r| {
+        let Some(place) = r.visible_location() else {
+            return;
+        };
+        let at = place.stamp.dot();
+        let marked = |c: &crate::model::record::model::FileVersion| c.copy_at.contains(&at);
+        let content = r.visible_versions();
+        if r.kind() != Some(FileKind::Dir) && (content.len() > 1 || content.iter().any(marked)) {
+            found.insert((place.parent, place.name.clone()));
+        }
+    })?;
+    let mut last: Option<NameEntry> = None;
+    trie::visit::<NameEntry>(src, state.names, &all, 0, &mut |p| {
+        let same = |l: &NameEntry| l.parent == p.parent && l.name == p.name;
+        if last.as_ref().is_some_and(same) {
+            found.insert((p.parent, p.name.clone()));
+        }
+        last = Some(p.clone());
+    })?;
+    let mut out = BTreeSet::new();
+    let mut unified = Vec::new();
+    for (parent, name) in found {
+        let dirs = visible::unified_dir_ids(src, state, parent)?;
+        let here = visible::dirs_at(src, state, &dirs, &name)?;
+        if here.len() > 1 {
+            unified.push(here);
+        }
+        out.insert((dirs, name));
+    }
+    // The entries of a merged directory are not adjacent in the trie, so list the directory.
+    while let Some(dirs) = unified.pop() {
+        for s in visible::list(src, state, &dirs)? {
+            if s.dirs.len() > 1 {
+                unified.push(s.dirs);
+            } else if let EntryRole::Copy { of } = s.role {
+                out.insert((dirs.clone(), of));
+            }
+        }
+    }
+    Ok(out)
+}
+
+/// Returns the stamp of an entry's latest version.
+pub(super) fn stamp_of(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    s: &VisibleEntry,
+) -> HistoryResult<Option<Stamp>> {
+    let Some(v) = s.versions.first() else {
+        return Ok(None);
+    };
+    let record = state.record(src, v.id)?;
+    let all = record.iter().flat_map(Record::visible_versions);
+    Ok(all.map(|c| c.stamp).find(|at| at.dot() == v.content))
+}
+
+/// A name and the entries competing for the name.
+pub(super) struct ContestedName {
+    pub(super) path: VolumePath,
+    pub(super) shown: Vec<VisibleEntry>,
+    stamps: Vec<Option<Stamp>>,
+}
+
+impl ContestedName {
+    pub(super) fn read(
+        src: RecordStore<'_>,
+        state: &RecordState,
+        (dirs, name): &NameInDirs,
+    ) -> HistoryResult<Self> {
+        let mut shown = visible::entries_for_name(src, state, dirs, name)?;
+        // A submodule's link beside its own directory is no conflict.
+        if shown.iter().any(|s| s.kind == FileKind::Dir) {
+            shown.retain(|s| s.kind != FileKind::Gitlink);
+        }
+        let dir = dirs.first().copied().unwrap_or(FileId::ROOT);
+        let mut stamps = Vec::with_capacity(shown.len());
+        for s in &shown {
+            stamps.push(stamp_of(src, state, s)?);
+        }
+        Ok(Self {
+            path: path_of(src, state, dir)?.join(name),
+            shown,
+            stamps,
+        })
+    }
+
+    pub(super) fn has_copies(&self) -> bool {
+        self.shown.iter().any(|s| s.role != EntryRole::Main)
+    }
+
+    fn into_conflict(
+        self,
+        history: &VolumeHistory,
+        now: &HistoryTip,
+        authors: &BTreeMap<Dot, (String, String)>,
+    ) -> HistoryResult<PathConflict> {
+        let mut main = None;
+        let mut copies = Vec::new();
+        let dir = self.path.as_bytes();
+        let dir = VolumePath::new(match dir.iter().rposition(|b| *b == b'/') {
+            Some(at) => dir.get(..at).unwrap_or_default(),
+            None => b"",
+        })
+        .unwrap_or_default();
+        for (s, stamp) in self.shown.into_iter().zip(self.stamps) {
+            let author = stamp.and_then(|at| authors.get(&at.dot()).cloned());
+            let (node, name) = author.unwrap_or_default();
+            let ms = stamp.map_or(0, |at| history.time_of(at).ms);
+            let version = PathConflictVersion {
+                path: dir.join(&s.name),
+                kind: kind_name(s.kind),
+                node,
+                name,
+                time: i64::try_from(ms / 1000).unwrap_or(0),
+                size: match s.kind {
+                    FileKind::Large => history.large_size(&now.stage, &s.blob)?,
+                    FileKind::File | FileKind::Symlink => history.size(&now.stage, &s.blob)?,
+                    _ => 0,
+                },
+            };
+            match s.role {
+                EntryRole::Main => main = Some(version),
+                EntryRole::Copy { .. } => copies.push(version),
+            }
+        }
+        copies.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(PathConflict {
+            path: self.path,
+            main,
+            copies,
+        })
+    }
+}
+
+impl VolumeHistory {
+    /// Returns the current conflicts, sorted by path.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub fn conflicts(&self, now: &HistoryTip) -> HistoryResult<Arc<Vec<PathConflict>>> {
+        {
+            if let Some((state, all)) = &*lock(&self.caches.conflicts)
+                && *state == now.state
+            {
+                return Ok(all.clone());
+            }
+        }
+        let src = self.source(&*now.stage);
+        let mut claimed = Vec::new();
+        for name in candidates(src, &now.state)? {
+            let c = ContestedName::read(src, &now.state, &name)?;
+            if c.has_copies() {
+                claimed.push(c);
+            }
+        }
+        let all = Arc::new(self.describe_conflicts(now, claimed)?);
+        let mut kept = lock(&self.caches.conflicts);
+        *kept = Some((now.state, all.clone()));
+        Ok(all)
+    }
+
+    /// Adds authors, times and sizes to contested names.
+    pub(super) fn describe_conflicts(
+        &self,
+        now: &HistoryTip,
+        claimed: Vec<ContestedName>,
+    ) -> HistoryResult<Vec<PathConflict>> {
+        let stamps = claimed.iter().flat_map(|c| c.stamps.iter().flatten());
+        let steps = self.commits_by_stamp(&now.heads, &stamps.copied().collect())?;
+        let mut authors = BTreeMap::new();
+        for (dot, step) in steps {
+            let o = self.origin(&step);
+            authors.insert(dot, (o.node.to_string(), o.name.unwrap_or_default()));
+        }
+        let mut out = Vec::with_capacity(claimed.len());
+        for c in claimed {
+            out.push(c.into_conflict(self, now, &authors)?);
+        }
+        out.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(out)
+    }
+}

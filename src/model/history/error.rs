@@ -1,0 +1,127 @@
+//! The error type of history queries.
+
+use crate::base::calendar;
+use crate::base::path::VolumePath;
+use crate::model::record::RecordError;
+
+/// A failed history query. The caller adds a hint for the user.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HistoryError {
+    /// The records could not be read.
+    #[error(transparent)]
+    Records(#[from] RecordError),
+    /// The path has never existed.
+    #[error("there is no {0} and there never was")]
+    NoPath(VolumePath),
+    /// The path does not exist now.
+    #[error("there is no {0} now")]
+    NotNow(VolumePath),
+    /// The path did not exist at the requested time.
+    #[error("there was no {path} at {when}")]
+    NotThen {
+        /// The path.
+        path: VolumePath,
+        /// The time as given by the user.
+        when: String,
+    },
+    /// The text is not a time, commit, branch or tag.
+    #[error("{0:?} is not a time, commit, branch or tag")]
+    NoSpec(String),
+    /// The prefix matches several commits.
+    #[error("several commits begin with {spec}: {}", ids.join(", "))]
+    Ambiguous {
+        /// The given prefix.
+        spec: String,
+        /// Some of the matching ids.
+        ids: Vec<String>,
+    },
+    /// The time is before the first commit.
+    #[error("nothing was written before {}", calendar::format_utc(*.first))]
+    BeforeFirst {
+        /// When the first commit was made, in seconds since 1970.
+        first: i64,
+    },
+    /// The time is before the cut of the history, and no kept snapshot has its state.
+    #[error(
+        "that time is older than the retention policy: the history is complete from {}{}",
+        calendar::format_utc(*.from),
+        snapshot.map(|it| format!(", and the snapshot before that time is from {}", calendar::format_utc(it))).unwrap_or_default()
+    )]
+    Expired {
+        /// The time of the cut, in seconds since 1970.
+        from: i64,
+        /// The time of the latest earlier snapshot.
+        snapshot: Option<i64>,
+    },
+    /// The kept history has no such commit or path.
+    #[error("{what} is unknown, or older than the retention policy: the history is complete from {}", calendar::format_utc(*.from))]
+    UnknownOrExpired {
+        /// The commit or path.
+        what: String,
+        /// The time of the cut, in seconds since 1970.
+        from: i64,
+    },
+    /// A commit from a wrong clock may have been made before or after the time.
+    #[error(
+        "a clock was wrong between {} and {}, so the state at a time in that period is unknown; \
+         name a commit from `cellfs log`, or a time outside the period",
+        calendar::format_utc(*.from),
+        calendar::format_utc(*.until)
+    )]
+    UnreliableTime {
+        /// The start of the period, in seconds since 1970.
+        from: i64,
+        /// The end of the period.
+        until: i64,
+    },
+    /// The time is in the future.
+    #[error("{0:?} is in the future")]
+    Future(String),
+    /// The volume has no commits.
+    #[error("nothing was written yet")]
+    Empty,
+    /// The path has no conflict to resolve.
+    #[error("there is no conflict at {0}")]
+    NoConflict(VolumePath),
+    /// The path names a conflict copy instead of the original.
+    #[error("{copy} is a conflict copy of {of}")]
+    IsCopy {
+        /// The path.
+        copy: VolumePath,
+        /// The original's path.
+        of: VolumePath,
+    },
+    /// No version matches the selection.
+    #[error("{take} is not a version of {path}; choose from: {}", have.join(", "))]
+    NoVersion {
+        /// The path.
+        path: VolumePath,
+        /// The requested version.
+        take: String,
+        /// The available versions.
+        have: Vec<String>,
+    },
+    /// The selected node wrote several of the versions.
+    #[error("several versions of {path} fit {take}: {}", have.join(", "))]
+    ManyVersions {
+        /// The path.
+        path: VolumePath,
+        /// The requested version.
+        take: String,
+        /// The paths of the matching versions.
+        have: Vec<String>,
+    },
+    /// The path is now a directory.
+    #[error("{0} is a directory now")]
+    IsDirectory(VolumePath),
+    /// A required directory is now a file.
+    #[error("{0} is not a directory now")]
+    NotDirectory(VolumePath),
+    /// The operation does not apply to a directory.
+    #[error("{0} is a directory")]
+    NotFile(VolumePath),
+    /// The path is the reserved name `.cellfs`.
+    #[error("{0} is a reserved name")]
+    ReservedName(VolumePath),
+}

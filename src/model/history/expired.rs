@@ -1,0 +1,138 @@
+//! What remains of the history before a cut: the kept snapshots, this node's local history, and
+//! errors that name the policy.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::snapshot::VolumeSnapshot;
+use super::timeline::HistoryWalk;
+use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
+use crate::base::id::Oid;
+use crate::model::record::gaps::{HistoryGaps, KeptSnapshot};
+use crate::model::record::local_history::LocalHistory;
+use crate::storage::git::objects::ObjectStore;
+
+pub(super) fn seconds(ms: u64) -> i64 {
+    i64::try_from(ms / 1000).unwrap_or(i64::MAX)
+}
+
+impl HistoryTip {
+    pub(super) fn gaps(&self) -> HistoryResult<HistoryGaps> {
+        Ok(HistoryGaps::read(&*self.stage, [self.state.refs])?)
+    }
+}
+
+/// Returns the snapshots of the cut and of the local history, latest first.
+fn all_snapshots<'a>(gaps: &'a HistoryGaps, local: &'a LocalHistory) -> Vec<&'a KeptSnapshot> {
+    let all = BTreeSet::from_iter(gaps.snapshots().into_iter().chain(&local.snapshots));
+    all.into_iter().rev().collect()
+}
+
+impl VolumeHistory {
+    pub(super) fn local_history(&self) -> LocalHistory {
+        let mut local = LocalHistory::load(self.repo.path());
+        // An older release may have pruned since.
+        let is_stored = |id: &Oid| !matches!(self.repo.has(id), Ok(false));
+        local.tips.retain(is_stored);
+        local.oldest = local.oldest.filter(is_stored);
+        (local.snapshots).retain(|it| it.commits.iter().all(is_stored));
+        local
+    }
+
+    /// Returns the heads, and the tips of the local history.
+    pub(super) fn all_tips(&self, now: &HistoryTip) -> Vec<Oid> {
+        [&now.heads[..], &self.local_history().tips].concat()
+    }
+
+    /// Returns the time at which this node's history begins, in seconds, if earlier commits are gone.
+    ///
+    /// # Errors
+    /// Fails if a note or a commit cannot be read.
+    pub fn complete_from(&self, now: &HistoryTip) -> HistoryResult<Option<i64>> {
+        let Some(id) = self.local_history().oldest else {
+            let from = now.gaps()?.complete_from(self.repo.commit_times());
+            return Ok(from.map(|it| it.seconds()));
+        };
+        let oldest = self.load_commit(&id)?;
+        Ok((oldest.lacks_parents).then(|| self.time_of(oldest.stamp).seconds()))
+    }
+
+    /// Turns the error for something unknown into one that names the cut as a possible cause.
+    pub(super) fn blame_cut(&self, now: &HistoryTip, error: HistoryError) -> HistoryError {
+        let what = match &error {
+            HistoryError::NoSpec(spec)
+                if spec
+                    .bytes()
+                    .all(|b| b.is_ascii_hexdigit() || b"._-\"".contains(&b)) =>
+            {
+                spec.clone()
+            }
+            HistoryError::NoPath(path) => path.to_string(),
+            _ => return error,
+        };
+        match self.complete_from(now) {
+            Ok(Some(from)) => HistoryError::UnknownOrExpired { what, from },
+            _ => error,
+        }
+    }
+
+    /// Returns the latest commit of each kept snapshot, latest first.
+    ///
+    /// # Errors
+    /// Fails if a commit cannot be read.
+    pub fn kept_snapshots(&self, now: &HistoryTip) -> HistoryResult<Vec<Arc<HistoryCommit>>> {
+        let (gaps, local) = (now.gaps()?, self.local_history());
+        let all = all_snapshots(&gaps, &local).into_iter();
+        let latest = all.filter_map(|it| it.commits.first());
+        latest.map(|id| self.load_commit(id)).collect()
+    }
+
+    /// Walks the history, and then the local history and the kept snapshots.
+    pub(super) fn walk_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<HistoryWalk<'_>> {
+        let snapshots = self.kept_snapshots(now)?.into_iter().map(|it| it.id);
+        self.walk(&Vec::from_iter(
+            self.all_tips(now).into_iter().chain(snapshots),
+        ))
+    }
+
+    /// Returns the state at a time before the cut, or `None` for a later time.
+    pub(super) fn before_cut(
+        &self,
+        now: &HistoryTip,
+        at_ms: u64,
+    ) -> HistoryResult<Option<VolumeSnapshot>> {
+        let gaps = now.gaps()?;
+        let Some(cut) = (gaps.complete_from(self.repo.commit_times())).filter(|it| at_ms < it.ms)
+        else {
+            return Ok(None);
+        };
+        let (local, mut shown, mut first) = (self.local_history(), Vec::new(), cut.seconds());
+        if let Some(oldest) = local.oldest {
+            let found = self.commits_up_to(&self.all_tips(now), at_ms)?;
+            let from = self.time_of(self.load_commit(&oldest)?.stamp);
+            first = from.seconds();
+            match (found.has_hole, found.tips.is_empty()) {
+                (false, false) => return self.merged_snapshot(&found.tips).map(Some),
+                (true, false) if from.ms <= at_ms => shown = found.tips,
+                _ => {}
+            }
+        }
+        let snapshots = all_snapshots(&gaps, &local);
+        let mut earlier = snapshots.into_iter().filter(|it| it.from_ms <= at_ms);
+        if let Some(kept) = earlier.clone().find(|it| at_ms < it.until_ms) {
+            return self.merged_snapshot(&kept.commits).map(Some);
+        }
+        // This node was away, and the cut has removed the commits that it missed.
+        if !shown.is_empty() {
+            return self.merged_snapshot(&shown).map(Some);
+        }
+        match self.complete_from(now)? {
+            Some(from) => Err(HistoryError::Expired {
+                from,
+                snapshot: earlier.next().map(|it| seconds(it.from_ms)),
+            }),
+            // The local history reaches back to the first commit.
+            None => Err(HistoryError::BeforeFirst { first }),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Supplies what `git log` cannot tell of a volume: true times, and the local history.
+
+use super::{HistoryResult, HistoryTip, VolumeHistory};
+use crate::base::id::Oid;
+use crate::base::path::VolumePath;
+use crate::model::merge::view::{MERGE_HEADER, time_of_content};
+use crate::model::record::{git_commit, git_tree};
+
+/// A content commit of the local history.
+#[derive(Clone, Debug)]
+pub struct LocalLogEntry {
+    /// The content commit.
+    pub id: Oid,
+    /// When, in seconds since 1970.
+    pub time: i64,
+    /// The name of the node, or the author of a pushed commit.
+    pub author: String,
+    /// The first line of the message.
+    pub subject: String,
+}
+
+impl VolumeHistory {
+    /// Returns the time of a content commit in seconds, or `None` for a commit of a git client.
+    ///
+    /// # Errors
+    /// Fails if the commit cannot be read.
+    pub fn content_time(&self, id: &Oid) -> HistoryResult<Option<i64>> {
+        let commit = git_commit::read(&*self.repo, id)?;
+        if commit.header(MERGE_HEADER).is_none() {
+            let time = time_of_content(&commit, self.repo.commit_times());
+            return Ok(time.map(|it| it.seconds()));
+        }
+        // A derived merge copies the date of its latest parent.
+        let mut latest = None;
+        for parent in &commit.parents {
+            let parent = git_commit::read(&*self.repo, parent)?;
+            let time = time_of_content(&parent, self.repo.commit_times());
+            latest = latest.max(Some(
+                time.map_or_else(|| parent.seconds(), |it| it.seconds()),
+            ));
+        }
+        Ok(latest)
+    }
+
+    /// Lists the commits of the local history that change something below `path`, latest first.
+    ///
+    /// # Errors
+    /// Fails if a commit cannot be read.
+    pub fn local_log(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+        limit: usize,
+    ) -> HistoryResult<Vec<LocalLogEntry>> {
+        let (gaps, mut entries) = (now.gaps()?, Vec::new());
+        let mut walk = self.walk(&self.local_history().tips)?;
+        while entries.len() < limit
+            && let Some(step) = walk.next()?
+        {
+            let Some(id) = step
+                .content
+                .filter(|_| gaps.stand_in(step.stamp.dot()).is_some())
+            else {
+                continue;
+            };
+            let own = self.entry_at(Some(id), path)?;
+            let mut is_change = own.is_some() || !step.frontier.is_empty();
+            for parent in &step.frontier {
+                is_change &= self.entry_at(self.load_commit(parent)?.content, path)? != own;
+            }
+            if is_change {
+                let commit = git_commit::read(&*self.repo, &id)?;
+                let text_before = |bytes: &[u8], end: u8| {
+                    let start = bytes.split(|byte| *byte == end).next().unwrap_or_default();
+                    String::from_utf8_lossy(start.trim_ascii()).into_owned()
+                };
+                entries.push(LocalLogEntry {
+                    id,
+                    time: self.time_of(step.stamp).seconds(),
+                    author: text_before(&commit.author, b'<'),
+                    subject: text_before(&commit.message, b'\n'),
+                });
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the tree or blob at a path of a content commit.
+    fn entry_at(&self, content: Option<Oid>, path: &VolumePath) -> HistoryResult<Option<Oid>> {
+        let Some(content) = content else {
+            return Ok(None);
+        };
+        let (mut id, mut is_tree) = (git_commit::read(&*self.repo, &content)?.tree, true);
+        for name in path.names() {
+            let entry = is_tree.then(|| git_tree::find(&*self.repo, &id, name.as_bytes()));
+            match entry.transpose()?.flatten() {
+                Some(entry) => (id, is_tree) = (entry.id, entry.is_tree()),
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(id))
+    }
+}

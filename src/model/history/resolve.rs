@@ -1,0 +1,234 @@
+//! Resolves a conflict by choosing a version.
+//!
+//! The chosen content is written on top of every visible version, and the remaining files at the
+//! name are deleted. A resolution is therefore an ordinary change, which replicates and merges with
+//! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
+
+use super::conflicts::{ContestedName, PathConflict};
+use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use crate::base::clock;
+use crate::base::id::Oid;
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::base::stamp::Dot;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::ObjectKind;
+
+/// The version to keep when resolving a conflict.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConflictChoice {
+    /// The version shown at the path.
+    Main,
+    /// The conflict copy with the given name.
+    Copy(EntryName),
+    /// The version written by a node, given by name or id prefix.
+    Node(String),
+    /// New content.
+    Bytes(Oid),
+}
+
+impl std::fmt::Display for ConflictChoice {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Main => f.write_str("main"),
+            Self::Copy(name) => name.fmt(f),
+            Self::Node(node) => write!(f, "node:{node}"),
+            Self::Bytes(_) => f.write_str("other bytes"),
+        }
+    }
+}
+
+impl VolumeHistory {
+    /// Describes the conflict at a path.
+    ///
+    /// # Errors
+    /// Fails if the path has no conflict.
+    pub fn conflict(&self, now: &HistoryTip, path: &VolumePath) -> HistoryResult<PathConflict> {
+        let claimed = self.contested_name(now, path)?;
+        let mut described = self.describe_conflicts(now, vec![claimed])?;
+        described
+            .pop()
+            .ok_or_else(|| HistoryError::NoConflict(path.clone()))
+    }
+
+    /// Returns a hash of the versions at a path, for detecting later changes.
+    ///
+    /// # Errors
+    /// See [`Self::conflict`].
+    pub fn conflict_fingerprint(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+    ) -> HistoryResult<String> {
+        let claimed = self.contested_name(now, path)?;
+        let mut all: Vec<_> = claimed.shown.iter().flat_map(|s| &s.versions).collect();
+        all.sort_unstable();
+        let mut h = blake3::Hasher::new();
+        for v in all {
+            h.update(&v.id.as_u128().to_le_bytes());
+            h.update(&v.content.branch.0.to_le_bytes());
+            h.update(&v.content.seq.to_le_bytes());
+        }
+        Ok(h.finalize().to_hex().to_string())
+    }
+
+    fn contested_name(&self, now: &HistoryTip, path: &VolumePath) -> HistoryResult<ContestedName> {
+        let src = self.source(&*now.stage);
+        let mut names = path.names();
+        let no = || HistoryError::NoConflict(path.clone());
+        let name = names.pop().ok_or_else(no)?;
+        let mut dirs = vec![crate::base::id::FileId::ROOT];
+        for n in &names {
+            let at = visible::lookup(src, &now.state, &dirs, n)?;
+            dirs = at
+                .filter(|s| s.kind == FileKind::Dir)
+                .ok_or_else(|| HistoryError::NotNow(path.clone()))?
+                .dirs;
+        }
+        let at = (dirs, name);
+        let claimed = ContestedName::read(src, &now.state, &at)?;
+        if claimed.has_copies() {
+            return Ok(claimed);
+        }
+        match visible::lookup(src, &now.state, &at.0, &at.1)?.map(|s| s.role) {
+            Some(EntryRole::Copy { of }) => Err(HistoryError::IsCopy {
+                copy: path.clone(),
+                of: VolumePath::from_names(&names).join(&of),
+            }),
+            Some(EntryRole::Main) => Err(no()),
+            None => Err(HistoryError::NotNow(path.clone())),
+        }
+    }
+
+    fn find_chosen(
+        &self,
+        now: &HistoryTip,
+        claimed: &ContestedName,
+        take: &ConflictChoice,
+    ) -> HistoryResult<Option<VisibleEntry>> {
+        let described = || -> HistoryResult<PathConflict> { self.conflict(now, &claimed.path) };
+        let all = |c: &PathConflict| -> Vec<String> {
+            let main = c.main.iter().map(|_| "main".to_owned());
+            let copies = c.copies.iter().map(|v| v.path.to_string());
+            main.chain(copies).collect()
+        };
+        let none = || -> HistoryResult<HistoryError> {
+            Ok(HistoryError::NoVersion {
+                path: claimed.path.clone(),
+                take: take.to_string(),
+                have: all(&described()?),
+            })
+        };
+        let found = match take {
+            ConflictChoice::Bytes(_) => return Ok(None),
+            ConflictChoice::Main => claimed.shown.iter().find(|s| s.role == EntryRole::Main),
+            ConflictChoice::Copy(name) => claimed
+                .shown
+                .iter()
+                .find(|s| s.role != EntryRole::Main && s.name == *name),
+            ConflictChoice::Node(node) => {
+                let c = described()?;
+                let of = |v: &&super::conflicts::PathConflictVersion| {
+                    v.name == *node || (node.len() >= 4 && v.node.starts_with(node.as_str()))
+                };
+                let hits: Vec<_> = c.main.iter().chain(&c.copies).filter(of).collect();
+                match hits.as_slice() {
+                    [] => None,
+                    [one] => claimed
+                        .shown
+                        .iter()
+                        .find(|s| one.path.names().last() == Some(&s.name)),
+                    many => {
+                        return Err(HistoryError::ManyVersions {
+                            path: claimed.path.clone(),
+                            take: take.to_string(),
+                            have: many.iter().map(|v| v.path.to_string()).collect(),
+                        });
+                    }
+                }
+            }
+        };
+        match found {
+            Some(s) => Ok(Some(s.clone())),
+            None => Err(none()?),
+        }
+    }
+
+    /// Returns the changes that put the chosen version at `path` and remove the conflict copies.
+    /// `keep` stages blobs for the commit.
+    ///
+    /// # Errors
+    /// Fails if there is no conflict, no matching version, or a directory in the way.
+    pub fn resolve(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+        take: &ConflictChoice,
+        keep: &mut StageBlobFn<'_>,
+    ) -> HistoryResult<Vec<RecordChange>> {
+        let claimed = self.contested_name(now, path)?;
+        let src = self.source(&*now.stage);
+        let chosen = self.find_chosen(now, &claimed, take)?;
+        let main = claimed.shown.iter().find(|s| s.role == EntryRole::Main);
+        let is_dir = main.is_some_and(|m| m.kind == FileKind::Dir);
+        if is_dir && *take != ConflictChoice::Main {
+            return Err(HistoryError::IsDirectory(path.clone()));
+        }
+        // Pick the file id that survives. If a directory keeps the name, every file is dropped.
+        let keeper = if is_dir {
+            None
+        } else {
+            let of = main.or(chosen.as_ref()).or_else(|| claimed.shown.first());
+            of.and_then(|s| s.versions.first()).map(|v| v.id)
+        };
+        let files = claimed.shown.iter().filter(|s| s.kind != FileKind::Dir);
+        let versions: Vec<visible::VersionRef> = files.flat_map(|s| s.versions.clone()).collect();
+        let mut out = Vec::new();
+        if let Some(id) = keeper {
+            let own = versions.iter().filter(|v| v.id == id);
+            let mut base: Vec<Dot> = own.map(|v| v.content).collect();
+            base.sort_unstable();
+            base.dedup();
+            let (kind, blob) = match (take, &chosen) {
+                (ConflictChoice::Bytes(blob), _) => (FileKind::File, *blob),
+                (_, Some(s)) => (s.kind, s.blob),
+                (_, None) => return Err(HistoryError::NoConflict(path.clone())),
+            };
+            if let Some(o) = now.stage.staged(&blob)
+                && o.kind == ObjectKind::Blob
+            {
+                keep(&blob, o.data)?;
+            }
+            out.push(RecordChange::Write {
+                id,
+                base,
+                kind,
+                blob,
+            });
+            let mut set = |field| out.push(RecordChange::Field { id, field });
+            if let Some(s) = &chosen {
+                set(MetadataUpdate::SetMode(s.mode));
+            }
+            set(MetadataUpdate::SetMtime(clock::now_ns()));
+        }
+        let mut others: Vec<_> = versions.iter().map(|v| v.id).collect();
+        others.sort_unstable();
+        others.dedup();
+        for id in others.into_iter().filter(|id| Some(*id) != keeper) {
+            let Some(r) = now.state.record(src, id)? else {
+                continue;
+            };
+            let content = r.content.iter().chain(&r.derived.content);
+            let location = r.location.iter().chain(r.derived.location.as_deref());
+            out.push(RecordChange::Drop {
+                id,
+                content: content.map(|c| c.stamp.dot()).collect(),
+                location: location.map(|l| l.stamp.dot()).collect(),
+            });
+        }
+        Ok(out)
+    }
+}

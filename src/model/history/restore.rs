@@ -1,0 +1,608 @@
+//! Computes the changes that restore a file or directory from a snapshot.
+//!
+//! A file still at the path keeps its id and gets the old content. A deleted file returns with the
+//! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
+//! directory is restored completely: newer entries are deleted, and entries moved within the
+//! directory are moved back. A missing name of a file that the restore has placed returns as a hard
+//! link. A file whose old content cannot be read stays as it is.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
+use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::model::merge::intent;
+use crate::model::merge::intent::{EntryTarget, IntentContext};
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::model::record::model::{FileKind, Record, XattrName};
+
+/// The changes of a restore, with counts for the user.
+#[derive(Debug, Default)]
+pub struct RestorePlan {
+    /// The changes.
+    pub changes: Vec<RecordChange>,
+    /// Number of entries recreated.
+    pub made: u64,
+    /// Number of existing entries reverted.
+    pub changed: u64,
+    /// Number of entries deleted.
+    pub removed: u64,
+    /// The entries whose content cannot be read.
+    pub skipped: Vec<SnapshotEntry>,
+}
+
+/// The state to restore.
+pub struct RestoreSource<'a> {
+    /// The state.
+    pub snapshot: &'a VolumeSnapshot,
+    /// The user's name for the state.
+    pub spec: &'a str,
+    /// The manifest heads of the large files for which the snapshot has git-lfs pointers, by pointer.
+    pub pointers: &'a HashMap<Oid, Oid>,
+    /// Tells whether the content of an entry can be read.
+    pub is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+}
+
+impl RestoreSource<'_> {
+    /// Turns a git-lfs pointer into the large file that it stands for.
+    #[must_use]
+    pub fn follow_pointer(&self, mut entry: SnapshotEntry) -> SnapshotEntry {
+        if let (FileKind::File, Some(head)) = (entry.kind, self.pointers.get(&entry.blob)) {
+            (entry.kind, entry.blob) = (FileKind::Large, *head);
+        }
+        entry
+    }
+}
+
+impl std::fmt::Debug for RestoreSource<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RestoreSource").field(&self.spec).finish()
+    }
+}
+
+impl VolumeHistory {
+    /// Returns the changes that restore `path` from a snapshot. `mint` allocates file ids, and
+    /// `keep` stages blobs for the commit.
+    ///
+    /// # Errors
+    /// Fails if the snapshot lacks the path, or if a current entry is in the way.
+    pub fn restore(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+        source: &RestoreSource<'_>,
+        mint: &mut dyn FnMut() -> FileId,
+        keep: &mut StageBlobFn<'_>,
+    ) -> HistoryResult<RestorePlan> {
+        let (snapshot, spec, src) = (source.snapshot, source.spec, self.source(&*now.stage));
+        let sight = IntentContext {
+            src,
+            state: &now.state,
+        };
+        let mut planner = RestorePlanner {
+            sight,
+            snapshot,
+            source,
+            mint,
+            keep,
+            extra: Vec::new(),
+            missing: Vec::new(),
+            moved: BTreeSet::new(),
+            placed: HashMap::new(),
+            out: RestorePlan::default(),
+        };
+        let mut names = path.names();
+        let Some(last) = names.pop() else {
+            let (root, now) = (
+                snapshot.root_entry()?,
+                self.current_snapshot(now).root_entry()?,
+            );
+            planner.restore_fields(
+                &[FileId::ROOT],
+                &root,
+                Some(snapshot_attrs(&now)),
+                &now.xattrs,
+            );
+            planner.compare(&snapshot.root(), &[FileId::ROOT])?;
+            return planner.finish();
+        };
+        if names.is_empty() && last.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME {
+            return Err(HistoryError::ReservedName(path.clone()));
+        }
+        let old = planner
+            .find_old_entry(path)?
+            .ok_or_else(|| HistoryError::NotThen {
+                path: path.clone(),
+                when: spec.to_owned(),
+            })?;
+        let dirs = planner.ensure_parents(path, &names)?;
+        let current = visible::lookup(src, &now.state, &dirs, &last)?;
+        match (&current, &old.dir) {
+            (Some(s), None) if s.kind == FileKind::Dir => {
+                return Err(HistoryError::IsDirectory(path.clone()));
+            }
+            (Some(s), Some(_)) if s.kind != FileKind::Dir => {
+                return Err(HistoryError::NotDirectory(path.clone()));
+            }
+            _ => {}
+        }
+        planner.restore_recursively(&dirs, &last, &old, current)?;
+        planner.finish()
+    }
+}
+
+/// A snapshot entry missing from the view: the directory's ids, the name and the entry.
+type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
+
+/// A file that further names can link to.
+struct PlacedFile {
+    id: FileId,
+    /// The change that must precede the first link.
+    before_link: Option<RecordChange>,
+}
+
+struct RestorePlanner<'a, 'b> {
+    sight: IntentContext<'a>,
+    snapshot: &'a VolumeSnapshot,
+    source: &'a RestoreSource<'a>,
+    mint: &'b mut dyn FnMut() -> FileId,
+    keep: &'b mut StageBlobFn<'b>,
+    /// Current entries absent from the snapshot.
+    extra: Vec<VisibleEntry>,
+    missing: Vec<EntryToRestore>,
+    /// Files already recreated or moved back.
+    moved: BTreeSet<FileId>,
+    /// The files that have one of their old names, by old id and content.
+    placed: HashMap<(FileId, Oid), PlacedFile>,
+    out: RestorePlan,
+}
+
+impl RestorePlanner<'_, '_> {
+    /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
+    /// `path`.
+    fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        if let Some(e) = self.snapshot.find(path)? {
+            return Ok(Some(e));
+        }
+        let IntentContext { src, state } = self.sight;
+        let mut dirs = vec![FileId::ROOT];
+        let mut found: Option<VisibleEntry> = None;
+        for name in path.names() {
+            match visible::lookup(src, state, &dirs, &name)? {
+                Some(s) => {
+                    dirs.clone_from(&s.dirs);
+                    found = Some(s);
+                }
+                None => return Ok(None),
+            }
+        }
+        let (Some(now), Some(old)) = (found, self.snapshot.state()) else {
+            return Ok(None);
+        };
+        // The file had a different name in the snapshot.
+        let stage = self.snapshot.stage();
+        let src = crate::model::record::RecordStore::new(&**stage, src.cache);
+        let Some(place) = old.record(src, now.id())?.and_then(|r| r.name_entry()) else {
+            return Ok(None);
+        };
+        let dirs = visible::unified_dir_ids(src, &old, place.parent)?;
+        let all = visible::entries_for_name(src, &old, &dirs, &place.name)?;
+        let same = |s: &VisibleEntry| s.id() == now.id();
+        Ok(all.into_iter().find(same).map(SnapshotEntry::from))
+    }
+
+    /// Returns the ids of a path's parent directory, recreating missing ancestors.
+    fn ensure_parents(
+        &mut self,
+        path: &VolumePath,
+        names: &[EntryName],
+    ) -> HistoryResult<Vec<FileId>> {
+        let IntentContext { src, state } = self.sight;
+        let mut dirs = vec![FileId::ROOT];
+        let mut old = Some(self.snapshot.root());
+        let mut is_new = false;
+        for (depth, name) in names.iter().enumerate() {
+            let now = match is_new {
+                false => visible::lookup(src, state, &dirs, name)?,
+                true => None,
+            };
+            let e = match &old {
+                Some(d) => self.snapshot.lookup(d, name)?,
+                None => None,
+            };
+            old = e.as_ref().and_then(|e| e.dir.clone());
+            dirs = match (now, e) {
+                (Some(s), _) if s.kind == FileKind::Dir => s.dirs,
+                (Some(_), _) => {
+                    let blocking = VolumePath::from_names(&names[..=depth]);
+                    return Err(HistoryError::NotDirectory(blocking));
+                }
+                (None, Some(e)) if e.dir.is_some() => {
+                    is_new = true;
+                    vec![self.recreate(&dirs, name, &e)?]
+                }
+                (None, _) => return Err(HistoryError::NotNow(path.clone())),
+            };
+        }
+        Ok(dirs)
+    }
+
+    /// Recursively compares a snapshot directory with a current directory.
+    fn compare(&mut self, old: &SnapshotDirId, now: &[FileId]) -> HistoryResult<()> {
+        let IntentContext { src, state } = self.sight;
+        let mut todo = vec![(old.clone(), now.to_vec())];
+        while let Some((old, now)) = todo.pop() {
+            let mut current: BTreeMap<EntryName, VisibleEntry> = BTreeMap::new();
+            for s in visible::list(src, state, &now)? {
+                let own = now.contains(&FileId::ROOT)
+                    && s.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
+                if s.kind != FileKind::Gitlink && !own {
+                    current.insert(s.name.clone(), s);
+                }
+            }
+            for e in self.snapshot.list(&old)? {
+                let own = now.contains(&FileId::ROOT)
+                    && e.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
+                if own {
+                    continue;
+                }
+                let s = current.remove(&e.name);
+                let name = e.name.clone();
+                if let Some(below) = self.restore_entry(&now, &name, &e, s)? {
+                    todo.push(below);
+                }
+            }
+            for entry in current.into_values() {
+                if self.snapshot.state().is_some() || self.can_be_in_git(&entry)? {
+                    self.extra.push(entry);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false for a special file, and for a directory without any other file.
+    fn can_be_in_git(&self, entry: &VisibleEntry) -> HistoryResult<bool> {
+        let mut todo = vec![entry.clone()];
+        while let Some(entry) = todo.pop() {
+            if entry.kind == FileKind::Dir {
+                todo.extend(visible::list(
+                    self.sight.src,
+                    self.sight.state,
+                    &entry.dirs,
+                )?);
+            } else if entry.kind.has_bytes() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn restore_recursively(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+        s: Option<VisibleEntry>,
+    ) -> HistoryResult<()> {
+        if let Some((old, now)) = self.restore_entry(dirs, name, e, s)? {
+            self.compare(&old, &now)?;
+        }
+        Ok(())
+    }
+
+    /// Compares the old and the current entry at a name. For two directories, returns the pair to
+    /// compare next.
+    fn restore_entry(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+        s: Option<VisibleEntry>,
+    ) -> HistoryResult<Option<(SnapshotDirId, Vec<FileId>)>> {
+        let mut e = self.source.follow_pointer(e.clone());
+        // Of a mode, git knows only whether a file is executable.
+        if let Some(s) = s.as_ref().filter(|_| self.snapshot.state().is_none()) {
+            let is_file = |kind| matches!(kind, FileKind::File | FileKind::Large);
+            let is_same_file = is_file(s.kind) && is_file(e.kind) && (s.mode ^ e.mode) & 0o100 == 0;
+            if is_same_file || s.kind == FileKind::Dir && e.dir.is_some() {
+                e.mode = s.mode;
+            }
+        }
+        let e = &e;
+        match (s.filter(|s| !self.moved.contains(&s.id())), &e.dir) {
+            (Some(s), Some(dir)) if s.kind == FileKind::Dir => {
+                self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);
+                return Ok(Some((dir.clone(), s.dirs)));
+            }
+            (Some(s), None) if s.kind != FileKind::Dir => {
+                self.rewrite(&s, e)?;
+                if e.id == Some(s.id()) && s.role == EntryRole::Main {
+                    let before_link = intent::assert_primary_name(self.sight, &s, s.id())?;
+                    self.note_placed(e, s.id(), before_link);
+                }
+            }
+            (Some(_), None) if self.skip_if_unreadable(e) => {}
+            (s, _) => {
+                self.extra.extend(s);
+                self.missing.push((dirs.to_vec(), name.clone(), e.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    fn note_placed(&mut self, e: &SnapshotEntry, id: FileId, before_link: Option<RecordChange>) {
+        if let Some(old) = e.id.filter(|_| e.dir.is_none()) {
+            let file = PlacedFile { id, before_link };
+            self.placed.entry((old, e.blob)).or_insert(file);
+        }
+    }
+
+    /// Creates a hard link if the entry is another name of a placed file. Returns whether it is.
+    fn link_to_placed(&mut self, target: EntryTarget<'_>, e: &SnapshotEntry) -> bool {
+        let Some(file) = e.id.and_then(|id| self.placed.get_mut(&(id, e.blob))) else {
+            return false;
+        };
+        let link = (FileKind::Link(file.id), Oid::null(gix::hash::Kind::Sha1));
+        self.out.changes.extend(file.before_link.take());
+        (self.out.changes).extend(intent::create(target, (self.mint)(), link));
+        self.out.made += 1;
+        true
+    }
+
+    /// Returns whether an entry is left out.
+    fn skip_if_unreadable(&mut self, e: &SnapshotEntry) -> bool {
+        let is_skipped = !(self.source.is_readable)(e);
+        self.out.skipped.extend(is_skipped.then(|| e.clone()));
+        is_skipped
+    }
+
+    fn rewrite(&mut self, s: &VisibleEntry, e: &SnapshotEntry) -> HistoryResult<()> {
+        let bytes_differ = (s.kind, s.blob) != (e.kind, e.blob);
+        if bytes_differ && self.skip_if_unreadable(e) {
+            return Ok(());
+        }
+        let mut none = None;
+        let mut ids: Vec<FileId> = s.versions.iter().map(|v| v.id).collect();
+        if bytes_differ {
+            self.stage_blob(e)?;
+            let fresh = (self.mint)();
+            let made = intent::write(self.sight, s, (e.kind, e.blob), fresh)?;
+            if made
+                .iter()
+                .any(|c| matches!(c, RecordChange::Create { .. }))
+            {
+                ids = vec![fresh];
+                none = Some(RestoredXattrs::new());
+            }
+            self.out.changes.extend(made);
+        }
+        let before = self.out.changes.len();
+        let has = none.as_ref().unwrap_or(&s.xattrs);
+        self.restore_fields(&ids, e, (!bytes_differ).then(|| current_attrs(s)), has);
+        self.out.changed += u64::from(bytes_differ || self.out.changes.len() > before);
+        Ok(())
+    }
+
+    /// Restores the mode, owner, mtime and extended attributes where different from the current
+    /// values in `now` and `has`.
+    fn restore_fields(
+        &mut self,
+        ids: &[FileId],
+        e: &SnapshotEntry,
+        now: Option<RestoredAttrs>,
+        has: &RestoredXattrs,
+    ) {
+        let (mode, mtime, uid, gid) = snapshot_attrs(e);
+        let mut set = Vec::new();
+        if now.is_none_or(|n| n.0 != mode) {
+            set.push(MetadataUpdate::SetMode(mode));
+        }
+        // An entry without an id comes from a git tree, which has no times or owners.
+        if e.id.is_some() {
+            if now.is_none_or(|n| n.1 != mtime) {
+                set.push(MetadataUpdate::SetMtime(mtime));
+            }
+            if now.is_none_or(|n| n.2 != uid) {
+                set.extend(uid.map(MetadataUpdate::SetUid));
+            }
+            if now.is_none_or(|n| n.3 != gid) {
+                set.extend(gid.map(MetadataUpdate::SetGid));
+            }
+            set.extend(MetadataUpdate::diff_xattrs(has, &e.xattrs));
+        }
+        let mut ids = ids.to_vec();
+        ids.sort_unstable();
+        ids.dedup();
+        for id in ids {
+            let all = set.iter().map(|field| RecordChange::Field {
+                id,
+                field: field.clone(),
+            });
+            self.out.changes.extend(all);
+        }
+    }
+
+    /// Stages an entry's blob if not in the store, as for an old merge result.
+    fn stage_blob(&mut self, e: &SnapshotEntry) -> HistoryResult<()> {
+        let has_bytes = e.kind.has_bytes();
+        if has_bytes && !self.sight.src.objs.has(&e.blob)? {
+            (self.keep)(&e.blob, self.snapshot.bytes(&e.blob)?)?;
+        }
+        Ok(())
+    }
+
+    /// Creates a file or an empty directory at a vacant name.
+    fn recreate(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+    ) -> HistoryResult<FileId> {
+        self.stage_blob(e)?;
+        let IntentContext { src, state } = self.sight;
+        let mut has = RestoredXattrs::new();
+        let mut own = None;
+        if let Some(id) = e.id.filter(|id| !self.moved.contains(id)) {
+            let record = state.record(src, id)?;
+            if record.as_ref().and_then(Record::name_entry).is_none() {
+                own = Some(id);
+                let left = record.map(|r| r.fields.xattrs).unwrap_or_default();
+                let left = left.into_iter();
+                has.extend(left.filter_map(|(n, v)| Some((n, v.value?))));
+            }
+        }
+        let id = own.unwrap_or_else(|| (self.mint)());
+        self.moved.insert(id);
+        self.note_placed(e, id, None);
+        let target = EntryTarget { dirs, name };
+        let made = intent::create(target, id, (e.kind, e.blob));
+        self.out.changes.extend(made);
+        self.restore_fields(&[id], e, None, &has);
+        self.out.made += 1;
+        Ok(id)
+    }
+
+    fn finish(mut self) -> HistoryResult<RestorePlan> {
+        let mut deletions = ScheduledDeletions::new();
+        self.schedule_deletions(&mut deletions)?;
+        loop {
+            let missing = std::mem::take(&mut self.missing);
+            if missing.is_empty() {
+                break;
+            }
+            for (dirs, name, e) in missing {
+                if let Some(s) = find_scheduled(&deletions, &e) {
+                    self.cancel_deletion(&mut deletions, &s)?;
+                    self.move_back(&dirs, &name, &e, &s)?;
+                    self.schedule_deletions(&mut deletions)?;
+                    continue;
+                }
+                let target = EntryTarget {
+                    dirs: &dirs,
+                    name: &name,
+                };
+                if self.skip_if_unreadable(&e) || self.link_to_placed(target, &e) {
+                    continue;
+                }
+                let id = self.recreate(&dirs, &name, &e)?;
+                if let Some(dir) = &e.dir {
+                    for below in self.snapshot.list(dir)? {
+                        let below = self.source.follow_pointer(below);
+                        self.missing.push((vec![id], below.name.clone(), below));
+                    }
+                }
+            }
+        }
+        let mut deletions: Vec<(u64, VisibleEntry)> = deletions.into_values().collect();
+        // Delete children before parents.
+        deletions.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
+        let all: Vec<_> = deletions
+            .iter()
+            .flat_map(|(_, s)| s.versions.clone())
+            .collect();
+        for (_, s) in &deletions {
+            let made = intent::delete_in_batch(self.sight, s, &all)?;
+            self.out.changes.extend(made);
+            self.out.removed += 1;
+        }
+        Ok(self.out)
+    }
+
+    /// Schedules the extra entries and descendants for deletion, except for entries moved back.
+    fn schedule_deletions(&mut self, deletions: &mut ScheduledDeletions) -> HistoryResult<()> {
+        let mut todo = std::mem::take(&mut self.extra);
+        while let Some(s) = todo.pop() {
+            if self.moved.contains(&s.id()) {
+                continue;
+            }
+            if s.kind == FileKind::Dir {
+                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
+            }
+            let n = deletions.len() as u64;
+            deletions.insert(key(&s), (n, s));
+        }
+        Ok(())
+    }
+
+    /// Cancels the deletion of a subtree that moves back. The subtree is compared with the snapshot
+    /// afterwards.
+    fn cancel_deletion(
+        &mut self,
+        deletions: &mut ScheduledDeletions,
+        s: &VisibleEntry,
+    ) -> HistoryResult<()> {
+        let mut todo = vec![s.clone()];
+        while let Some(s) = todo.pop() {
+            if s.kind == FileKind::Dir {
+                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
+            }
+            deletions.remove(&key(&s));
+        }
+        self.moved.insert(s.id());
+        Ok(())
+    }
+
+    fn move_back(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+        s: &VisibleEntry,
+    ) -> HistoryResult<()> {
+        let fresh = (self.mint)();
+        let target = EntryTarget { dirs, name };
+        let made = intent::rename(self.sight, s, target, None, fresh)?;
+        self.out.changes.extend(made);
+        match &e.dir {
+            Some(dir) => {
+                self.out.changed += 1;
+                self.restore_fields(&s.dirs, e, Some(current_attrs(s)), &s.xattrs);
+                self.compare(dir, &s.dirs)
+            }
+            None => {
+                let before = self.out.changed;
+                self.rewrite(s, e)?;
+                self.out.changed = before + 1;
+                self.note_placed(e, s.id(), None);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Extended attributes.
+type RestoredXattrs = BTreeMap<XattrName, Vec<u8>>;
+
+/// Mode, time, owner and group.
+type RestoredAttrs = (u32, i64, Option<u32>, Option<u32>);
+
+fn snapshot_attrs(e: &SnapshotEntry) -> RestoredAttrs {
+    (e.mode & 0o7777, e.mtime, e.uid, e.gid)
+}
+
+fn current_attrs(s: &VisibleEntry) -> RestoredAttrs {
+    (s.mode & 0o7777, s.mtime, s.uid, s.gid)
+}
+
+/// Entries to delete, keyed by file, directory and name, with the order of discovery.
+type ScheduledDeletions = BTreeMap<(FileId, FileId, EntryName), (u64, VisibleEntry)>;
+
+fn key(s: &VisibleEntry) -> (FileId, FileId, EntryName) {
+    let dir = s.parents.first().copied().unwrap_or(FileId::ROOT);
+    (s.id(), dir, s.name.clone())
+}
+
+/// Returns the current entry of a snapshot entry's file, if scheduled for deletion.
+fn find_scheduled(deletions: &ScheduledDeletions, e: &SnapshotEntry) -> Option<VisibleEntry> {
+    let id = e.id?;
+    let first = EntryName::new([1]).ok()?;
+    let all = deletions.range((id, FileId::ROOT, first)..);
+    let mut own = all.take_while(|((i, ..), _)| *i == id).map(|(_, (_, s))| s);
+    own.find(|s| s.role == EntryRole::Main && (s.kind == FileKind::Dir) == e.dir.is_some())
+        .cloned()
+}

@@ -1,0 +1,471 @@
+//! Read-only snapshots of a volume's tree.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lru::LruCache;
+
+use super::{HistoryResult, VolumeHistory};
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::base::stamp::Dot;
+use crate::model::merge::escape::unescape;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{VisibleEntry, default_mode};
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::{EXECUTABLE, GITLINK, LINK, TREE};
+use crate::model::record::model::{FileKind, XattrName};
+use crate::model::record::state::RecordState;
+use crate::storage::chunk::{manifest, pointer};
+use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+
+/// Total entries in cached listings. The cache serves the lookups that follow a listing.
+const LISTED_MAX: usize = 1 << 17;
+
+/// A snapshot's key and a directory in the snapshot.
+pub(super) type ListingCacheKey = ([u8; 32], SnapshotDirId);
+
+/// A directory's entries by name.
+type SnapshotListing = Arc<BTreeMap<EntryName, SnapshotEntry>>;
+
+/// LRU cache of listings, limited by the total number of entries.
+#[derive(Debug)]
+pub(super) struct ListingCache {
+    kept: LruCache<ListingCacheKey, SnapshotListing>,
+    entries: usize,
+}
+
+impl Default for ListingCache {
+    fn default() -> Self {
+        Self {
+            kept: LruCache::unbounded(),
+            entries: 0,
+        }
+    }
+}
+
+impl ListingCache {
+    fn insert(&mut self, cache_key: ListingCacheKey, names: SnapshotListing) {
+        // Charge a fixed overhead, so empty directories count too.
+        let weight = |n: &SnapshotListing| n.len() + 16;
+        self.entries += weight(&names);
+        if let Some(old) = self.kept.put(cache_key, names) {
+            self.entries -= weight(&old);
+        }
+        while self.entries > LISTED_MAX
+            && let Some((_, old)) = self.kept.pop_lru()
+        {
+            self.entries -= weight(&old);
+        }
+    }
+}
+
+/// A volume's tree at some point in history. Cheap to clone.
+#[derive(Clone)]
+pub struct VolumeSnapshot {
+    history: VolumeHistory,
+    stage: Arc<MemoryStore>,
+    source: SnapshotSource,
+    /// The record commits that were merged, or the git commit of a plain tree.
+    commits: Arc<[Oid]>,
+    key: [u8; 32],
+}
+
+#[derive(Clone, Copy, Debug)]
+enum SnapshotSource {
+    /// A state, with full metadata.
+    Records(RecordState),
+    /// The tree of a plain git commit, with only names, content and executable bits. The commit
+    /// time serves as every mtime.
+    Tree(Oid, i64),
+}
+
+impl std::fmt::Debug for VolumeSnapshot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("VolumeSnapshot").field(&self.source).finish()
+    }
+}
+
+/// Identifies a directory in a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum SnapshotDirId {
+    /// The directory's file ids.
+    Ids(Vec<FileId>),
+    /// The directory's git tree.
+    Tree(Oid),
+}
+
+/// A directory entry in a snapshot.
+#[derive(Clone, Debug)]
+pub struct SnapshotEntry {
+    /// The name.
+    pub name: EntryName,
+    /// The file type.
+    pub kind: FileKind,
+    /// The content's id, or the null id for a directory.
+    pub blob: Oid,
+    /// Permission bits.
+    pub mode: u32,
+    /// Modification time, nanoseconds since 1970.
+    pub mtime: i64,
+    /// Owner, if set.
+    pub uid: Option<u32>,
+    /// Group, if set.
+    pub gid: Option<u32>,
+    /// Extended attributes in stored form.
+    pub xattrs: BTreeMap<XattrName, Vec<u8>>,
+    /// The file id, if the snapshot has records.
+    pub id: Option<FileId>,
+    /// For a directory, the id to pass to lookups.
+    pub dir: Option<SnapshotDirId>,
+    /// The commits that wrote or placed the entry, if the snapshot has records.
+    pub dots: Vec<Dot>,
+}
+
+impl From<VisibleEntry> for SnapshotEntry {
+    fn from(s: VisibleEntry) -> Self {
+        let id = Some(s.id());
+        Self {
+            dots: super::version::dots_of(&s),
+            kind: s.kind,
+            blob: s.blob,
+            mode: s.mode,
+            mtime: s.mtime,
+            uid: s.uid,
+            gid: s.gid,
+            xattrs: s.xattrs,
+            id,
+            dir: (s.kind == FileKind::Dir).then_some(SnapshotDirId::Ids(s.dirs)),
+            name: s.name,
+        }
+    }
+}
+
+impl VolumeSnapshot {
+    pub(super) fn records(
+        history: VolumeHistory,
+        state: RecordState,
+        stage: Arc<MemoryStore>,
+        heads: &[Oid],
+    ) -> Self {
+        Self::new(history, SnapshotSource::Records(state), stage, heads)
+    }
+
+    pub(super) fn tree(history: VolumeHistory, commit: Oid, tree: Oid, seconds: i64) -> Self {
+        let stage = history.stage();
+        Self::new(
+            history,
+            SnapshotSource::Tree(tree, seconds),
+            stage,
+            &[commit],
+        )
+    }
+
+    fn new(
+        history: VolumeHistory,
+        source: SnapshotSource,
+        stage: Arc<MemoryStore>,
+        commits: &[Oid],
+    ) -> Self {
+        let mut h = blake3::Hasher::new();
+        match source {
+            SnapshotSource::Records(s) => h.update(s.ids.as_slice()).update(s.names.as_slice()),
+            SnapshotSource::Tree(t, at) => h.update(t.as_slice()).update(&at.to_le_bytes()),
+        };
+        Self {
+            history,
+            stage,
+            source,
+            commits: commits.into(),
+            key: *h.finalize().as_bytes(),
+        }
+    }
+
+    /// Returns a hash that differs between snapshots with different contents.
+    #[must_use]
+    pub fn key(&self) -> [u8; 32] {
+        self.key
+    }
+
+    pub(super) fn commits(&self) -> &[Oid] {
+        &self.commits
+    }
+
+    /// Returns the git commit of a snapshot that has no records.
+    #[must_use]
+    pub fn plain_commit(&self) -> Option<Oid> {
+        let commit = self.commits.first().copied();
+        commit.filter(|_| self.state().is_none())
+    }
+
+    /// Replaces the tree of a plain commit. `convert` may add objects to the snapshot's stage.
+    ///
+    /// # Errors
+    /// Passes on the error of `convert`.
+    pub fn map_tree<E>(
+        self,
+        convert: impl FnOnce(&MemoryStore, Oid) -> Result<Oid, E>,
+    ) -> Result<Self, E> {
+        let SnapshotSource::Tree(tree, seconds) = self.source else {
+            return Ok(self);
+        };
+        let source = SnapshotSource::Tree(convert(&self.stage, tree)?, seconds);
+        Ok(Self::new(self.history, source, self.stage, &self.commits))
+    }
+
+    /// Returns the content commits behind the snapshot's records.
+    ///
+    /// # Errors
+    /// Fails if a record commit cannot be read.
+    pub fn content_commits(&self) -> HistoryResult<Vec<Oid>> {
+        let mut contents = Vec::new();
+        for head in self.commits.iter().filter(|_| self.state().is_some()) {
+            contents.extend(self.history.load_commit(head)?.content);
+        }
+        Ok(contents)
+    }
+
+    /// Returns the state, if the snapshot has records.
+    pub(super) fn state(&self) -> Option<RecordState> {
+        match self.source {
+            SnapshotSource::Records(s) => Some(s),
+            SnapshotSource::Tree(..) => None,
+        }
+    }
+
+    /// Returns the stage for reading the snapshot's objects.
+    pub(crate) fn stage(&self) -> &Arc<MemoryStore> {
+        &self.stage
+    }
+
+    /// Returns the content of a file or symlink.
+    ///
+    /// # Errors
+    /// Fails if the blob is missing.
+    pub fn bytes(&self, blob: &Oid) -> HistoryResult<Arc<Vec<u8>>> {
+        Ok(self.stage.get(blob, ObjectKind::Blob)?)
+    }
+
+    /// Returns the content as seen by git: a git-lfs pointer for a large file.
+    ///
+    /// # Errors
+    /// Fails if the blob is missing.
+    pub fn git_bytes(&self, e: &SnapshotEntry) -> HistoryResult<Arc<Vec<u8>>> {
+        let bytes = self.bytes(&e.blob)?;
+        match manifest::parse_head(&bytes) {
+            Ok(head) if e.kind == FileKind::Large => Ok(Arc::new(pointer::pointer(&head))),
+            _ => Ok(bytes),
+        }
+    }
+
+    /// Returns the content of a merge result that exists only in the snapshot's stage.
+    #[must_use]
+    pub fn staged(&self, blob: &Oid) -> Option<Arc<Vec<u8>>> {
+        self.stage.staged(blob).map(|o| o.data)
+    }
+
+    /// Returns the size of a file or symlink.
+    ///
+    /// # Errors
+    /// Fails if the blob is missing.
+    pub fn size(&self, e: &SnapshotEntry) -> HistoryResult<u64> {
+        match e.kind {
+            FileKind::Large => self.history.large_size(&self.stage, &e.blob),
+            FileKind::File | FileKind::Symlink => self.history.size(&self.stage, &e.blob),
+            _ => Ok(0),
+        }
+    }
+
+    /// The root directory.
+    #[must_use]
+    pub fn root(&self) -> SnapshotDirId {
+        match self.source {
+            SnapshotSource::Records(_) => SnapshotDirId::Ids(vec![FileId::ROOT]),
+            SnapshotSource::Tree(t, _) => SnapshotDirId::Tree(t),
+        }
+    }
+
+    /// Returns the root directory's attributes.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub fn root_entry(&self) -> HistoryResult<SnapshotEntry> {
+        let mut e = SnapshotEntry {
+            name: EntryName::new(b"root").unwrap_or_else(|_| unreachable!("a name")),
+            kind: FileKind::Dir,
+            blob: Oid::null(gix::hash::Kind::Sha1),
+            mode: default_mode(FileKind::Dir),
+            mtime: 0,
+            uid: None,
+            gid: None,
+            xattrs: BTreeMap::new(),
+            id: Some(FileId::ROOT),
+            dir: Some(self.root()),
+            dots: Vec::new(),
+        };
+        match self.source {
+            SnapshotSource::Records(state) => {
+                let f = visible::root_fields(self.history.source(&*self.stage), &state)?;
+                e.mode = f.mode.map_or(e.mode, |m| m.value & 0o7777);
+                e.mtime = f.mtime.map_or(0, |m| m.value);
+                e.uid = f.uid.map(|u| u.value);
+                e.gid = f.gid.map(|g| g.value);
+                let set = f.xattrs.into_iter();
+                let set = set.filter_map(|(name, v)| Some((name, v.value?)));
+                e.xattrs = set.collect();
+            }
+            SnapshotSource::Tree(_, at) => e.mtime = at.saturating_mul(1_000_000_000),
+        }
+        Ok(e)
+    }
+
+    /// Looks up a name in a directory. Submodules are hidden.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn lookup(
+        &self,
+        dir: &SnapshotDirId,
+        name: &EntryName,
+    ) -> HistoryResult<Option<SnapshotEntry>> {
+        let cache_key = (self.key, dir.clone());
+        if let Some(names) = self.history.listings().kept.get(&cache_key) {
+            return Ok(names.get(name).cloned());
+        }
+        match (self.source, dir) {
+            (SnapshotSource::Records(state), SnapshotDirId::Ids(ids)) => {
+                let src = self.history.source(&*self.stage);
+                let found = visible::lookup(src, &state, ids, name)?;
+                Ok(found
+                    .filter(|s| s.kind != FileKind::Gitlink)
+                    .map(SnapshotEntry::from))
+            }
+            // A git tree has no name index, so list the whole directory.
+            (_, SnapshotDirId::Tree(_)) => Ok(self.names(dir)?.get(name).cloned()),
+            (SnapshotSource::Tree(..), SnapshotDirId::Ids(_)) => Ok(None),
+        }
+    }
+
+    /// Lists a directory, sorted by name. Submodules are hidden.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn list(&self, dir: &SnapshotDirId) -> HistoryResult<Vec<SnapshotEntry>> {
+        Ok(self.names(dir)?.values().cloned().collect())
+    }
+
+    fn names(&self, dir: &SnapshotDirId) -> HistoryResult<SnapshotListing> {
+        let cache_key = (self.key, dir.clone());
+        if let Some(names) = self.history.listings().kept.get(&cache_key) {
+            return Ok(names.clone());
+        }
+        let mut all: Vec<SnapshotEntry> = match (self.source, dir) {
+            (SnapshotSource::Records(state), SnapshotDirId::Ids(ids)) => {
+                let src = self.history.source(&*self.stage);
+                let shown = visible::list(src, &state, ids)?;
+                shown.into_iter().map(SnapshotEntry::from).collect()
+            }
+            (_, SnapshotDirId::Tree(tree)) => self.read_git_tree(*tree)?,
+            (SnapshotSource::Tree(..), SnapshotDirId::Ids(_)) => Vec::new(),
+        };
+        all.retain(|e| e.kind != FileKind::Gitlink);
+        let names = all.into_iter().map(|e| (e.name.clone(), e));
+        let names: SnapshotListing = Arc::new(names.collect());
+        self.history.listings().insert(cache_key, names.clone());
+        Ok(names)
+    }
+
+    fn read_git_tree(&self, tree: Oid) -> HistoryResult<Vec<SnapshotEntry>> {
+        let seconds = match self.source {
+            SnapshotSource::Tree(_, at) => at,
+            SnapshotSource::Records(_) => 0,
+        };
+        let mut out = Vec::new();
+        for e in git_tree::read(&*self.stage, &tree)? {
+            let Ok(name) = EntryName::new(unescape(&e.name)) else {
+                continue;
+            };
+            let kind = match e.mode {
+                TREE => FileKind::Dir,
+                LINK => FileKind::Symlink,
+                GITLINK => FileKind::Gitlink,
+                _ => FileKind::File,
+            };
+            let mode = match e.mode {
+                EXECUTABLE => 0o755,
+                _ => default_mode(kind),
+            };
+            out.push(SnapshotEntry {
+                name,
+                kind,
+                blob: e.id,
+                mode,
+                mtime: seconds.saturating_mul(1_000_000_000),
+                uid: None,
+                gid: None,
+                xattrs: BTreeMap::new(),
+                id: None,
+                dir: (kind == FileKind::Dir).then_some(SnapshotDirId::Tree(e.id)),
+                dots: Vec::new(),
+            });
+        }
+        Ok(out)
+    }
+
+    /// Looks up a path. The empty path is the root.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn find(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        let mut at = self.root_entry()?;
+        for name in path.names() {
+            let Some(dir) = &at.dir else {
+                return Ok(None);
+            };
+            match self.lookup(dir, &name)? {
+                Some(e) => at = e,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_cache_is_bounded_by_entry_count() {
+        let names = |n: usize| -> SnapshotListing {
+            let e = SnapshotEntry {
+                name: EntryName::new(b"x").expect("a name"),
+                kind: FileKind::File,
+                blob: Oid::null(gix::hash::Kind::Sha1),
+                mode: 0,
+                mtime: 0,
+                uid: None,
+                gid: None,
+                xattrs: BTreeMap::new(),
+                id: None,
+                dir: None,
+                dots: Vec::new(),
+            };
+            let name = |i: usize| EntryName::new(i.to_string()).expect("a name");
+            Arc::new((0..n).map(|i| (name(i), e.clone())).collect())
+        };
+        let cache_key = |n: u8| ([n; 32], SnapshotDirId::Ids(Vec::new()));
+        let mut all = ListingCache::default();
+        let third = LISTED_MAX / 3;
+        for n in 0..10 {
+            all.insert(cache_key(n), names(third));
+            all.insert(cache_key(n), names(third));
+            assert!(all.entries <= LISTED_MAX);
+        }
+        assert_eq!(all.kept.len(), 2);
+        assert!(all.kept.contains(&cache_key(9)) && !all.kept.contains(&cache_key(0)));
+        all.insert(cache_key(0), names(LISTED_MAX));
+        assert_eq!((all.kept.len(), all.entries), (0, 0));
+    }
+}

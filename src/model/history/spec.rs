@@ -1,0 +1,246 @@
+//! Resolves a user's revision text to a snapshot.
+//!
+//! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::expired::seconds;
+use super::snapshot::VolumeSnapshot;
+use super::timeline::HistoryAncestry;
+use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
+use crate::base::id::Oid;
+use crate::base::{calendar, clock};
+use crate::model::merge::join;
+use crate::model::merge::join::MergeHead;
+use crate::model::merge::view::{MERGE_HEADER, dot_of};
+use crate::model::record::commit;
+use crate::model::record::git_commit;
+use crate::storage::git::closure::peeled_commit;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+
+/// Maximum number of ids listed for an ambiguous prefix.
+const NAMED_MAX: usize = 5;
+
+/// The commits that were made up to a time.
+#[derive(Debug, Default)]
+pub(super) struct CommitsUpTo {
+    /// The commits from which all others can be reached.
+    pub(super) tips: Vec<Oid>,
+    /// The time of the earliest commit that was made later.
+    pub(super) next_ms: Option<u64>,
+    /// A later commit has lost its parents, so commits around the time may be missing.
+    pub(super) has_hole: bool,
+}
+
+impl VolumeHistory {
+    /// Resolves a branch, tag, time or commit id prefix. In a ref name, `:` can replace `/`.
+    ///
+    /// # Errors
+    /// Fails if the text is invalid or matches no snapshot.
+    pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
+        self.repo
+            .read_across_removals(|| self.resolve_spec(now, spec))
+            .map_err(|error| self.blame_cut(now, error))
+    }
+
+    fn resolve_spec(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
+        let default = now
+            .state
+            .refs(self.source(&*now.stage))?
+            .default_branch(&*now.stage)?;
+        let is_default = default == format!("refs/heads/{}", spec.replace(':', "/"));
+        if is_default || spec == "main" && self.by_ref(spec)?.is_none() {
+            return Ok(self.current_snapshot(now));
+        }
+        if let Some(id) = self.by_ref(spec)? {
+            return self.at_commit(now, id, spec);
+        }
+        if let Some(snapshot) = self.at_version(now, spec)? {
+            return Ok(snapshot);
+        }
+        let ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
+        if let Some((begin, last)) = calendar::parse(spec, ms) {
+            // Check only the start: today's date ends in the future.
+            if begin > ms {
+                return Err(HistoryError::Future(spec.to_owned()));
+            }
+            return self.at_time(now, last);
+        }
+        let ids = self.commits_starting(now, spec)?;
+        match ids.as_slice() {
+            [] => Err(HistoryError::NoSpec(spec.to_owned())),
+            [id] => self.at_commit(now, *id, spec),
+            many => Err(HistoryError::Ambiguous {
+                spec: spec.to_owned(),
+                ids: many.iter().take(NAMED_MAX).map(Oid::to_string).collect(),
+            }),
+        }
+    }
+
+    /// Returns a snapshot of the current view.
+    pub(crate) fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
+        VolumeSnapshot::records(self.clone(), now.state, now.stage.clone(), &now.heads)
+    }
+
+    fn by_ref(&self, spec: &str) -> HistoryResult<Option<Oid>> {
+        let name = spec.replace(':', "/");
+        let odd = name.starts_with('/') || name.split('/').any(|p| matches!(p, "" | "." | ".."));
+        if odd || name.contains('\0') {
+            return Ok(None);
+        }
+        for kind in ["heads", "tags"] {
+            if let Some(id) = self.repo.get_ref(&format!("refs/{kind}/{name}")) {
+                return Ok(peeled_commit(&*self.repo, id)?);
+            }
+        }
+        Ok(None)
+    }
+
+    fn commits_starting(&self, now: &HistoryTip, hex: &str) -> HistoryResult<Vec<Oid>> {
+        let mut ids = self.repo.find_by_prefix(hex)?;
+        if let Some(view) = now.commit
+            && hex.len() >= 4
+            && view.to_string().starts_with(&hex.to_ascii_lowercase())
+            && !ids.contains(&view)
+        {
+            // The view's derived commit may not be on disk.
+            ids.push(view);
+        }
+        let mut out = Vec::new();
+        for id in ids {
+            let kind = now.stage.find(&id)?.map(|o| o.kind);
+            if kind == Some(ObjectKind::Commit) {
+                out.push(id);
+            }
+        }
+        Ok(out)
+    }
+
+    /// Returns the merge of the locally known commits made up to `at`, in milliseconds since 1970.
+    fn at_time(&self, now: &HistoryTip, at: i64) -> HistoryResult<VolumeSnapshot> {
+        let at_ms = u64::try_from(at).unwrap_or(0);
+        if let Some(snapshot) = self.before_cut(now, at_ms)? {
+            return Ok(snapshot);
+        }
+        let found = self.commits_up_to(&now.heads, at_ms)?;
+        match (found.tips.is_empty(), found.next_ms) {
+            (true, None) => Err(HistoryError::Empty),
+            (true, Some(ms)) => Err(HistoryError::BeforeFirst { first: seconds(ms) }),
+            (false, None) => Ok(self.current_snapshot(now)),
+            (false, Some(_)) => self.merged_snapshot(&found.tips),
+        }
+    }
+
+    /// Checks that every commit is known to be either before or after a time.
+    ///
+    /// # Errors
+    /// Fails with [`HistoryError::UnreliableTime`], or if a commit cannot be read.
+    pub fn check_time(&self, now: &HistoryTip, at_ms: u64) -> HistoryResult<()> {
+        self.commits_up_to(&self.all_tips(now), at_ms).map(drop)
+    }
+
+    pub(super) fn commits_up_to(&self, heads: &[Oid], at_ms: u64) -> HistoryResult<CommitsUpTo> {
+        let (mut walk, mut found) = (self.walk(heads)?, CommitsUpTo::default());
+        while let Some(step) = walk.pop()? {
+            let time = self.time_of(step.stamp);
+            if time.ms <= at_ms {
+                found.tips.push(step.id);
+                continue;
+            }
+            if time.is_in_doubt_at(at_ms) {
+                return Err(HistoryError::UnreliableTime {
+                    from: seconds(time.earliest_ms),
+                    until: seconds(time.latest_ms),
+                });
+            }
+            found.next_ms = Some(found.next_ms.map_or(time.ms, |ms| ms.min(time.ms)));
+            found.has_hole |= step.lacks_parents;
+            walk.push_parents(&step)?;
+        }
+        Ok(found)
+    }
+
+    /// Returns the merged snapshot of the given record commits.
+    pub(super) fn merged_snapshot(&self, commits: &[Oid]) -> HistoryResult<VolumeSnapshot> {
+        if let [one] = commits {
+            let state = self.load_commit(one)?.state;
+            return Ok(VolumeSnapshot::records(
+                self.clone(),
+                state,
+                self.stage(),
+                commits,
+            ));
+        }
+        let mut heads = Vec::with_capacity(commits.len());
+        for id in commits {
+            heads.push(MergeHead::from(&commit::decode(&*self.repo, id)?));
+        }
+        let stage = self.stage();
+        let dots = HistoryAncestry::new(self, commits.to_vec());
+        let state = join::join(self.source(&*stage), &dots, &heads)?;
+        Ok(VolumeSnapshot::records(self.clone(), state, stage, commits))
+    }
+
+    fn at_commit(&self, now: &HistoryTip, id: Oid, spec: &str) -> HistoryResult<VolumeSnapshot> {
+        if let Ok(step) = self.load_commit(&id) {
+            return Ok(VolumeSnapshot::records(
+                self.clone(),
+                step.state,
+                self.stage(),
+                &[id],
+            ));
+        }
+        if let Some(state) = self.record_commit_for(now, id)? {
+            return self.merged_snapshot(&[state]);
+        }
+        if now.commit == Some(id) {
+            return Ok(self.current_snapshot(now));
+        }
+        // A plain git commit that no view has shown, and that has no records.
+        let objs: Arc<dyn ObjectStore> = self.repo.clone();
+        let c = git_commit::read(&*objs, &id).map_err(|_| HistoryError::NoSpec(spec.to_owned()))?;
+        Ok(VolumeSnapshot::tree(self.clone(), id, c.tree, c.seconds()))
+    }
+
+    /// Returns the earliest record commit for a content commit. Later metadata-only commits share
+    /// the content commit, but an id must always resolve to the same state.
+    fn record_commit_for(&self, now: &HistoryTip, content: Oid) -> HistoryResult<Option<Oid>> {
+        let c = git_commit::read(&*now.stage, &content)?;
+        // `git commit --amend` copies the header, and changes the committer.
+        if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
+            if let Some(id) = HistoryAncestry::new(self, self.all_tips(now)).exact_commit(dot)? {
+                return Ok(Some(id));
+            }
+            let mut kept = self.kept_snapshots(now)?.into_iter();
+            return Ok(kept.find(|it| it.content == Some(content)).map(|it| it.id));
+        }
+        // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
+        // bound the walk.
+        let is_derived_merge = c.header(MERGE_HEADER).is_some();
+        if is_derived_merge && !self.repo.has(&content)? {
+            return Ok(None);
+        }
+        let (mut last, mut originals) = (None, BTreeMap::new());
+        let may_be_rewritten = !is_derived_merge && c.is_by_node();
+        let mut walk = self.walk(&self.all_tips(now))?;
+        while let Some(step) = walk.next()? {
+            // A purge rewrites commits without their dots, and keeps their authors and messages.
+            if let Some(id) = step.content.filter(|_| may_be_rewritten)
+                && git_commit::read(&*now.stage, &id).is_ok_and(|it| {
+                    dot_of(&it).is_some() && (&it.author, &it.message) == (&c.author, &c.message)
+                })
+            {
+                originals.insert(id, step.id);
+            }
+            if step.content == Some(content) {
+                last = Some(step.id);
+                if is_derived_merge {
+                    break;
+                }
+            }
+        }
+        let only_original = originals.values().next().filter(|_| originals.len() == 1);
+        Ok(last.or_else(|| only_original.copied()))
+    }
+}

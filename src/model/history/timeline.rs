@@ -1,0 +1,208 @@
+//! Walks record commits from newest to oldest.
+
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use super::{HistoryCommit, HistoryResult, VolumeHistory};
+use crate::base::id::{NodeId, Oid};
+use crate::base::stamp::{Dot, Stamp};
+use crate::model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
+use crate::model::record::draft::DotResolver;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::{RecordResult, commit, git_commit};
+use crate::storage::git::repo::StoredHistory;
+
+/// Yields commits in descending stamp order, without duplicates.
+pub(super) struct HistoryWalk<'a> {
+    history: &'a VolumeHistory,
+    heap: BinaryHeap<(Stamp, Oid)>,
+    visited: HashSet<Oid>,
+}
+
+impl HistoryWalk<'_> {
+    pub(super) fn push(&mut self, id: Oid) -> HistoryResult<()> {
+        if self.visited.insert(id) {
+            let step = self.history.load_commit(&id)?;
+            self.heap.push((step.stamp, id));
+        }
+        Ok(())
+    }
+
+    /// Returns the next commit. The parents are visited only after [`Self::push_parents`].
+    pub(super) fn pop(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
+        let Some((_, id)) = self.heap.pop() else {
+            return Ok(None);
+        };
+        self.history.load_commit(&id).map(Some)
+    }
+
+    pub(super) fn push_parents(&mut self, step: &HistoryCommit) -> HistoryResult<()> {
+        for p in &step.frontier {
+            self.push(*p)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the next commit and queues the parents.
+    pub(super) fn next(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
+        let step = self.pop()?;
+        if let Some(s) = &step {
+            self.push_parents(s)?;
+        }
+        Ok(step)
+    }
+}
+
+/// The author and time of a commit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommitOrigin {
+    /// The node.
+    pub node: NodeId,
+    /// The node's name at the time, if recorded.
+    pub name: Option<String>,
+    /// Milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+impl VolumeHistory {
+    pub(super) fn walk(&self, heads: &[Oid]) -> HistoryResult<HistoryWalk<'_>> {
+        let mut walk = HistoryWalk {
+            history: self,
+            heap: BinaryHeap::new(),
+            visited: HashSet::new(),
+        };
+        for h in heads {
+            walk.push(*h)?;
+        }
+        Ok(walk)
+    }
+
+    /// Returns a commit's author and time.
+    pub(super) fn origin(&self, step: &HistoryCommit) -> CommitOrigin {
+        let name = step.content.and_then(|c| {
+            let c = git_commit::read(&*self.repo, &c).ok()?;
+            // The author of a pushed commit is a person, not a node.
+            dot_of(&c).filter(|d| *d == step.stamp.dot())?;
+            let name = c.author.split(|b| *b == b'<').next()?.trim_ascii();
+            Some(String::from_utf8_lossy(name).into_owned())
+        });
+        CommitOrigin {
+            node: step.node,
+            name,
+            time_ms: self.time_of(step.stamp).ms,
+        }
+    }
+
+    /// Returns the author and subject of a content commit from a git client or an HTTP client.
+    pub(super) fn client_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
+        let c = git_commit::read(&*self.repo, &content).ok()?;
+        let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii()).into_owned();
+        let author = text(c.author.split(|b| *b == b'<').next()?);
+        let is_token = (c.message).ends_with(format!("\n\n{TOKEN_TRAILER}{author}\n").as_bytes());
+        if ours && !is_token || self.load_commit(&content).is_ok() {
+            return None;
+        }
+        Some((author, text(c.message.split(|b| *b == b'\n').next()?)))
+    }
+
+    /// Returns the id shown to users: the content commit, or the record commit if a parent has the
+    /// same content, as after a metadata change.
+    pub(super) fn display_id(&self, step: &HistoryCommit) -> HistoryResult<Oid> {
+        let Some(content) = step.content else {
+            return Ok(step.id);
+        };
+        for p in &step.frontier {
+            if self.load_commit(p)?.content == Some(content) {
+                return Ok(step.id);
+            }
+        }
+        Ok(content)
+    }
+
+    /// Finds the commits with the given stamps in the history of `heads`. Walks back to the
+    /// earliest stamp.
+    pub(super) fn commits_by_stamp(
+        &self,
+        heads: &[Oid],
+        stamps: &BTreeSet<Stamp>,
+    ) -> HistoryResult<BTreeMap<Dot, Arc<HistoryCommit>>> {
+        let mut out = BTreeMap::new();
+        let Some(first) = stamps.first() else {
+            return Ok(out);
+        };
+        let mut walk = self.walk(heads)?;
+        while out.len() < stamps.len()
+            && let Some(step) = walk.pop()?
+        {
+            if step.stamp < *first {
+                break;
+            }
+            if stamps.contains(&step.stamp) {
+                out.insert(step.stamp.dot(), step.clone());
+            }
+            walk.push_parents(&step)?;
+        }
+        Ok(out)
+    }
+}
+
+/// Resolves dots in the history of a set of heads.
+#[derive(Debug)]
+pub(super) struct HistoryAncestry<'a> {
+    history: &'a VolumeHistory,
+    heads: Vec<Oid>,
+    /// The purged blobs, if the history has gaps.
+    gaps: Option<HistoryGaps>,
+}
+
+impl<'a> HistoryAncestry<'a> {
+    pub(super) fn new(history: &'a VolumeHistory, heads: Vec<Oid>) -> Self {
+        let objects = history.repo.declared_gaps();
+        let has_gaps = !(objects.edges.is_empty() && objects.blobs.is_empty());
+        let gaps = has_gaps.then(|| HistoryGaps {
+            objects,
+            ..HistoryGaps::default()
+        });
+        Self {
+            history,
+            heads,
+            gaps,
+        }
+    }
+
+    /// Returns the commit `dot`, unless the history is cut above it.
+    pub(super) fn exact_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        Ok(self.search(dot)?.filter(|it| it.1).map(|it| it.0))
+    }
+
+    /// Returns the commit `dot` with `true`, or else its earliest kept descendant with `false`.
+    fn search(&self, dot: Dot) -> RecordResult<Option<(Oid, bool)>> {
+        let mut descendant: Option<(Stamp, Oid)> = None;
+        let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
+        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
+        while let Some(id) = queue.pop_front() {
+            let c = commit::decode(&StoredHistory(&self.history.repo), &id)?;
+            if c.head.stamp.dot() == dot {
+                return Ok(Some((id, true)));
+            }
+            // If a commit has not seen the dot, neither have the commit's ancestors.
+            if c.head.has_seen(dot) {
+                let candidate = c.lacks_parents().then_some((c.head.stamp, id));
+                descendant = descendant.into_iter().chain(candidate).min();
+                queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
+            }
+        }
+        Ok(descendant.map(|it| (it.1, false)))
+    }
+}
+
+impl DotResolver for HistoryAncestry<'_> {
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        Ok(self.search(dot)?.map(|it| it.0))
+    }
+
+    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
+        Ok(self.gaps.as_ref())
+    }
+}

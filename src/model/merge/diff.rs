@@ -1,0 +1,238 @@
+//! Computes the visible entries differing between two states, for cache invalidation.
+//!
+//! Invariant: applying the result to a listing of the first state yields a listing of the second
+//! state. Directories are identified by canonical id. The cost is proportional to the difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::FileId;
+use crate::base::name::EntryName;
+use crate::model::merge::visible;
+use crate::model::merge::visible::VisibleEntry;
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::state::{NameEntry, RecordState};
+use crate::model::record::{RecordResult, RecordStore, conflict, trie};
+
+/// A name with different visible entries in the two states.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangedName {
+    /// The canonical id of the directory.
+    pub dir: FileId,
+    /// The name.
+    pub name: EntryName,
+    /// The entry in the first state.
+    pub before: Option<VisibleEntry>,
+    /// The entry in the second state.
+    pub after: Option<VisibleEntry>,
+}
+
+/// The visible differences between two states.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StateDiff {
+    /// The changed names, sorted by directory and name.
+    pub names: Vec<ChangedName>,
+    /// Directories with changed metadata, by canonical id in the second state.
+    pub dirs: Vec<FileId>,
+}
+
+/// Compares two states. Reports names only in directories with an id accepted by `known`. Changes
+/// elsewhere cost only the trie diff.
+///
+/// # Errors
+/// Fails if a state cannot be read.
+pub fn diff(
+    src: RecordStore<'_>,
+    a: &RecordState,
+    b: &RecordState,
+    known: &dyn Fn(FileId) -> bool,
+) -> RecordResult<StateDiff> {
+    let mut differ = StateDiffer {
+        src,
+        a,
+        b,
+        known,
+        groups: [BTreeMap::new(), BTreeMap::new()],
+        unified: Default::default(),
+        names: BTreeMap::new(),
+        todo: BTreeSet::new(),
+        done: BTreeSet::new(),
+        out: BTreeMap::new(),
+    };
+    let mut own = BTreeSet::new();
+    trie::visit_differing(src, &[a.ids, b.ids], &mut |id, row: &[Option<&Record>]| {
+        let is_dir = |r: &Record| id == FileId::ROOT || r.kind() == Some(FileKind::Dir);
+        let moves_names = row.iter().flatten().any(|r| is_dir(r));
+        let mut places: Vec<NameEntry> = row
+            .iter()
+            .flatten()
+            .filter_map(|r| r.name_entry())
+            .collect();
+        // A change to a file affects every hard link.
+        for (r, state) in row.iter().zip([a, b]) {
+            if let Some(r) = r.filter(|r| r.derived.links > 0) {
+                places.extend(state.name_entries(src, r)?);
+            }
+        }
+        for place in places {
+            // Files in unknown directories cannot affect names in known directories.
+            if moves_names || differ.is_known(place.parent)? {
+                differ.queue_name(place.parent, place.name)?;
+            }
+        }
+        let [before, after] = row else {
+            return Ok(());
+        };
+        let after = after.filter(|r| is_dir(r));
+        if after.is_some_and(|r| before.map(|b| &b.fields) != Some(&r.fields)) {
+            own.extend(differ.dir_ids(B, id)?.first());
+        }
+        Ok(())
+    })?;
+    differ.run()?;
+    Ok(StateDiff {
+        names: differ.out.into_values().collect(),
+        dirs: own.into_iter().collect(),
+    })
+}
+
+/// Indexes of the two states in a [`StateDiffer`].
+const A: usize = 0;
+const B: usize = 1;
+
+struct StateDiffer<'a> {
+    src: RecordStore<'a>,
+    a: &'a RecordState,
+    b: &'a RecordState,
+    known: &'a dyn Fn(FileId) -> bool,
+    /// Cached ids of unified directories, per state.
+    groups: [BTreeMap<FileId, Vec<FileId>>; 2],
+    unified: [visible::UnifiedDirCache; 2],
+    /// Old and new names of the changed records, by canonical directory.
+    names: BTreeMap<FileId, BTreeSet<EntryName>>,
+    todo: BTreeSet<FileId>,
+    done: BTreeSet<FileId>,
+    out: BTreeMap<(FileId, EntryName), ChangedName>,
+}
+
+impl StateDiffer<'_> {
+    /// Returns the ids of a unified directory, or an empty list if the directory is not visible.
+    fn dir_ids(&mut self, state: usize, dir: FileId) -> RecordResult<Vec<FileId>> {
+        if let Some(group) = self.groups.get(state).and_then(|g| g.get(&dir)) {
+            return Ok(group.clone());
+        }
+        let [in_a, in_b] = &mut self.unified;
+        let (records, unified) = if state == A {
+            (self.a, in_a)
+        } else {
+            (self.b, in_b)
+        };
+        let place = records.record(self.src, dir)?.and_then(|r| r.name_entry());
+        let group = match dir == FileId::ROOT || place.is_some() {
+            true => unified.ids(self.src, records, dir)?,
+            false => Vec::new(),
+        };
+        if let Some(groups) = self.groups.get_mut(state) {
+            groups.insert(dir, group.clone());
+        }
+        Ok(group)
+    }
+
+    /// Returns whether `known` accepts any old or new id of the directory.
+    fn is_known(&mut self, dir: FileId) -> RecordResult<bool> {
+        let (before, after) = (self.dir_ids(A, dir)?, self.dir_ids(B, dir)?);
+        Ok(before.iter().chain(&after).any(|d| (self.known)(*d)))
+    }
+
+    /// Queues a name under the old and new canonical id of the directory.
+    fn queue_name(&mut self, dir: FileId, name: EntryName) -> RecordResult<()> {
+        for state in [A, B] {
+            if let Some(first) = self.dir_ids(state, dir)?.first() {
+                self.names.entry(*first).or_default().insert(name.clone());
+                self.todo.insert(*first);
+            }
+        }
+        Ok(())
+    }
+
+    fn run(&mut self) -> RecordResult<()> {
+        while let Some(dir) = self.todo.pop_first() {
+            if self.done.insert(dir) {
+                self.compare(dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self, dir: FileId) -> RecordResult<()> {
+        let stands = |group: Vec<FileId>| {
+            if group.first() == Some(&dir) {
+                group
+            } else {
+                Vec::new()
+            }
+        };
+        let before = stands(self.dir_ids(A, dir)?);
+        let after = stands(self.dir_ids(B, dir)?);
+        let names = self.names.remove(&dir).unwrap_or_default();
+        // Conflict-copy names depend on sibling names, so a change to such a name needs a full
+        // listing.
+        let simple = !names
+            .iter()
+            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
+        let (mut old, mut new) = (Vec::new(), Vec::new());
+        if before == after && simple {
+            for name in &names {
+                old.extend(visible::entries_for_name(self.src, self.a, &before, name)?);
+                new.extend(visible::entries_for_name(self.src, self.b, &after, name)?);
+            }
+        } else {
+            old = visible::list(self.src, self.a, &before)?;
+            new = visible::list(self.src, self.b, &after)?;
+        }
+        self.queue_regrouped_dirs(&old, B)?;
+        self.queue_regrouped_dirs(&new, A)?;
+        if !before.iter().chain(&after).any(|d| (self.known)(*d)) {
+            return Ok(());
+        }
+        let mut pairs: BTreeMap<EntryName, (Option<VisibleEntry>, Option<VisibleEntry>)> =
+            BTreeMap::new();
+        for s in old {
+            let name = s.name.clone();
+            pairs.entry(name).or_default().0 = Some(s);
+        }
+        for s in new {
+            let name = s.name.clone();
+            pairs.entry(name).or_default().1 = Some(s);
+        }
+        for (name, (before, after)) in pairs {
+            if before != after {
+                let changed = ChangedName {
+                    dir,
+                    name: name.clone(),
+                    before,
+                    after,
+                };
+                self.out.insert((dir, name), changed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues subdirectories with a different id set in the opposite state. Unification changes a
+    /// listing without changing the children's records.
+    fn queue_regrouped_dirs(&mut self, shown: &[VisibleEntry], other: usize) -> RecordResult<()> {
+        for s in shown.iter().filter(|s| s.kind == FileKind::Dir) {
+            for dir in &s.dirs {
+                let there = self.dir_ids(other, *dir)?;
+                // Skip an unknown directory present in a single state. Descendants are either
+                // unknown or already queued as moves.
+                let matters = !there.is_empty() || s.dirs.iter().any(|d| (self.known)(*d));
+                if there != s.dirs && matters {
+                    self.todo.extend(s.dirs.first());
+                    self.todo.extend(there.first());
+                }
+            }
+        }
+        Ok(())
+    }
+}

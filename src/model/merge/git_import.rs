@@ -1,0 +1,631 @@
+//! Converts a commit pushed by a git client into record changes (merge rules 12 and 13).
+//!
+//! The importer compares the pushed tree with the content tree of the base state and treats every
+//! differing path as a user operation. A removed and an added path count as a move if the content
+//! matches uniquely.
+//!
+//! New files get ids derived from the path, so nodes importing the same commit independently agree.
+//! The upper half is a hash of the directory path, keeping siblings close in the tries, with the
+//! top bit set. Random branch ids must have the top bit clear. The lower half is a hash of the name
+//! and, if the id is taken, of the commit id.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::model::merge::escape::{escape, unescape};
+use crate::model::merge::intent;
+use crate::model::merge::intent::{EntryTarget, IntentContext};
+use crate::model::merge::project::{blob_of, mode_of};
+use crate::model::merge::unrecorded::UnrecordedCommits;
+use crate::model::merge::visible;
+use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry, default_mode};
+use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::{EXECUTABLE, GITLINK, LINK, TREE, TreeEntry};
+use crate::model::record::model::FileKind;
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore};
+use crate::storage::git::objects::{ObjectKind, id_of};
+
+/// Marks path-derived file ids, in the `branch` field.
+pub const PATH_BIT: u64 = 1 << 63;
+
+/// The result of importing a pushed commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImportedChanges {
+    /// The changes, relative to the base state.
+    pub changes: Vec<RecordChange>,
+    /// Paths skipped because a name is invalid on Linux.
+    pub refused: Vec<Vec<u8>>,
+}
+
+/// A pushed commit and the base state of the commit.
+#[derive(Clone, Copy, Debug)]
+pub struct PushedCommit<'a> {
+    /// The base state.
+    pub base: &'a RecordState,
+    /// The content tree of the base state.
+    pub base_tree: Oid,
+    /// The commit.
+    pub commit: Oid,
+    /// The commit's tree.
+    pub tree: Oid,
+    /// The current, possibly newer state. Used to avoid reusing file ids.
+    pub current: &'a RecordState,
+    /// Ancestor commits without local records.
+    pub unrecorded: &'a UnrecordedCommits,
+}
+
+/// Computes the record changes for a pushed commit.
+///
+/// # Errors
+/// Fails if a tree or state cannot be read.
+pub fn import_commit(
+    src: RecordStore<'_>,
+    pushed: PushedCommit<'_>,
+) -> RecordResult<ImportedChanges> {
+    let mut importer = CommitImporter {
+        ctx: IntentContext {
+            src,
+            state: pushed.base,
+        },
+        pushed,
+        todo: Vec::new(),
+        added: Vec::new(),
+        removed: Vec::new(),
+        rewritten: BTreeSet::new(),
+        acted: Vec::new(),
+        out: ImportedChanges::default(),
+    };
+    importer.todo.push(ImportTreePair {
+        path: Vec::new(),
+        dirs: vec![FileId::ROOT],
+        old: Some(pushed.base_tree),
+        new: pushed.tree,
+    });
+    while let Some(pair) = importer.todo.pop() {
+        importer.compare(&pair)?;
+    }
+    importer.finish()
+}
+
+/// The old (optional) and new tree of a directory.
+struct ImportTreePair {
+    path: Vec<u8>,
+    /// The ids of the unified directory.
+    dirs: Vec<FileId>,
+    old: Option<Oid>,
+    new: Oid,
+}
+
+/// A file added by the pushed commit.
+struct PushedNewFile {
+    path: Vec<u8>,
+    dirs: Vec<FileId>,
+    name: EntryName,
+    entry: TreeEntry,
+}
+
+struct CommitImporter<'a> {
+    ctx: IntentContext<'a>,
+    pushed: PushedCommit<'a>,
+    todo: Vec<ImportTreePair>,
+    added: Vec<PushedNewFile>,
+    removed: Vec<VisibleEntry>,
+    /// Rewritten paths. Such paths need no re-assertion against unrecorded commits.
+    rewritten: BTreeSet<Vec<u8>>,
+    /// Entries rewritten, moved or deleted.
+    acted: Vec<VisibleEntry>,
+    out: ImportedChanges,
+}
+
+impl CommitImporter<'_> {
+    fn compare(&mut self, pair: &ImportTreePair) -> RecordResult<()> {
+        let objs = self.ctx.src.objs;
+        let old = match pair.old {
+            Some(old) if old == pair.new => return Ok(()),
+            Some(old) => by_name(git_tree::read(objs, &old)?),
+            None => BTreeMap::new(),
+        };
+        let new = by_name(git_tree::read(objs, &pair.new)?);
+        // List the state too, because the old git tree omits entries such as empty directories.
+        let mut seen: BTreeMap<Vec<u8>, VisibleEntry> = BTreeMap::new();
+        for s in visible::list(self.ctx.src, self.pushed.base, &pair.dirs)? {
+            let name = escape(self.ctx.src, s.name.as_bytes(), s.kind, &s.blob)?;
+            seen.insert(name, s);
+        }
+        for (name, visible) in &seen {
+            if old.contains_key(name) && !new.contains_key(name) {
+                self.remove_entry(visible)?;
+            }
+        }
+        for (name, entry) in new {
+            if old.get(&name) != Some(&entry) {
+                let was = old.get(&name).filter(|o| o.is_tree()).map(|o| o.id);
+                self.import_entry(pair, seen.get(&name), was, entry)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn import_entry(
+        &mut self,
+        pair: &ImportTreePair,
+        visible: Option<&VisibleEntry>,
+        was: Option<Oid>,
+        entry: TreeEntry,
+    ) -> RecordResult<()> {
+        let path = join(&pair.path, &entry.name);
+        let Ok(name) = EntryName::new(unescape(&entry.name)) else {
+            self.out.refused.push(path);
+            return Ok(());
+        };
+        if entry.is_tree() {
+            let dirs = match visible {
+                Some(s) if s.kind == FileKind::Dir => s.dirs.clone(),
+                other => {
+                    if let Some(file) = other {
+                        self.remove_entry(file)?;
+                    }
+                    vec![self.make_dir(pair, &path, name)?]
+                }
+            };
+            self.todo.push(ImportTreePair {
+                path,
+                dirs,
+                old: was,
+                new: entry.id,
+            });
+            return Ok(());
+        }
+        match visible {
+            Some(s) if s.kind != FileKind::Dir => self.rewrite(&path, s, &entry),
+            other => {
+                if let Some(dir) = other {
+                    self.remove_entry(dir)?;
+                }
+                self.added.push(PushedNewFile {
+                    path,
+                    dirs: pair.dirs.clone(),
+                    name,
+                    entry,
+                });
+                Ok(())
+            }
+        }
+    }
+
+    fn make_dir(
+        &mut self,
+        pair: &ImportTreePair,
+        path: &[u8],
+        name: EntryName,
+    ) -> RecordResult<FileId> {
+        let id = match self.known_id(&pair.dirs, &name)? {
+            Some(id) => id,
+            None => self.id_for(path)?,
+        };
+        let target = EntryTarget {
+            dirs: &pair.dirs,
+            name: &name,
+        };
+        let null = Oid::null(gix::hash::Kind::Sha1);
+        let made = intent::create(target, id, (FileKind::Dir, null));
+        self.out.changes.extend(made);
+        Ok(id)
+    }
+
+    fn rewrite(
+        &mut self,
+        path: &[u8],
+        visible: &VisibleEntry,
+        entry: &TreeEntry,
+    ) -> RecordResult<()> {
+        let fresh = self.id_for(path)?;
+        self.rewritten.insert(path.to_vec());
+        self.acted.push(visible.clone());
+        let (kind, blob) = self.content_of(visible, entry)?;
+        let mut made = if visible.links > 0 {
+            // git has no hard links, so the changed name becomes an independent file.
+            let target = EntryTarget {
+                dirs: &visible.parents,
+                name: &visible.name,
+            };
+            let mut made = intent::delete(self.ctx, visible)?;
+            made.extend(intent::create(target, fresh, (kind, blob)));
+            made
+        } else if kind == FileKind::Gitlink
+            && visible.kind == kind
+            && visible.role != EntryRole::Main
+        {
+            // A link beside its submodule's directory keeps its id, which ties the two together.
+            let base = visible.versions.iter().map(|v| v.content).collect();
+            vec![RecordChange::Write {
+                id: visible.id(),
+                base,
+                kind,
+                blob,
+            }]
+        } else {
+            intent::write(self.ctx, visible, (kind, blob), fresh)?
+        };
+        self.supersede_unrecorded(&mut made, path);
+        // Writing a conflict copy may create a new file, still without a mode.
+        let added = made
+            .iter()
+            .any(|c| matches!(c, RecordChange::Create { .. }));
+        self.out.changes.extend(made);
+        if entry.mode != mode_of(visible) && kind.posix_kind() == FileKind::File {
+            let field = set_mode(visible.mode, entry.mode);
+            let changes = if added {
+                vec![RecordChange::Field { id: fresh, field }]
+            } else {
+                intent::set_fields(visible, &[field])
+            };
+            self.out.changes.extend(changes);
+        }
+        Ok(())
+    }
+
+    /// Returns the new content for a tree entry. A pointer to the current large file means
+    /// unchanged content.
+    fn content_of(
+        &self,
+        visible: &VisibleEntry,
+        entry: &TreeEntry,
+    ) -> RecordResult<intent::TypedBlob> {
+        let kind = kind_of(entry.mode);
+        let is_same_pointer = kind == FileKind::File
+            && visible.kind == FileKind::Large
+            && blob_of(self.ctx.src.objs, visible)? == entry.id;
+        Ok(match is_same_pointer {
+            true => (visible.kind, visible.blob),
+            false => (kind, entry.id),
+        })
+    }
+
+    /// Removes an entry recursively. File deletions are deferred for move detection.
+    fn remove_entry(&mut self, visible: &VisibleEntry) -> RecordResult<()> {
+        let mut dirs = Vec::new();
+        let mut todo = vec![visible.clone()];
+        while let Some(s) = todo.pop() {
+            if s.kind == FileKind::Dir {
+                todo.extend(visible::list(self.ctx.src, self.pushed.base, &s.dirs)?);
+                dirs.push(s);
+            } else {
+                self.removed.push(s);
+            }
+        }
+        // Inner directories first.
+        for dir in dirs.iter().rev() {
+            let made = intent::delete(self.ctx, dir)?;
+            self.out.changes.extend(made);
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> RecordResult<ImportedChanges> {
+        self.reassert_reverted()?;
+        let moves = self.detect_moves()?;
+        let added = std::mem::take(&mut self.added);
+        let mut removed = std::mem::take(&mut self.removed);
+        for new in &added {
+            let from = moves.get(&new.path).and_then(|i| removed.get(*i));
+            self.create_or_move(new, from)?;
+        }
+        let moved: BTreeSet<usize> = moves.into_values().collect();
+        let ended: Vec<VersionRef> = removed.iter().flat_map(|s| s.versions.clone()).collect();
+        for (i, visible) in removed.iter().enumerate() {
+            if !moved.contains(&i) {
+                let made = intent::delete_in_batch(self.ctx, visible, &ended)?;
+                self.out.changes.extend(made);
+            }
+        }
+        self.acted.append(&mut removed);
+        self.preserve_link_copies()?;
+        Ok(self.out)
+    }
+
+    /// Turns the untouched conflict copies of a hard-linked file into independent files if the
+    /// commit removes every name. The copies would otherwise vanish, because no single deletion
+    /// sees the last name.
+    fn preserve_link_copies(&mut self) -> RecordResult<()> {
+        let (src, base) = (self.ctx.src, self.pushed.base);
+        let is_linked = |s: &&VisibleEntry| s.links > 0 || !s.link_records.is_empty();
+        let files: BTreeSet<FileId> = (self.acted.iter().filter(is_linked))
+            .map(VisibleEntry::id)
+            .collect();
+        for id in files {
+            let Some(record) = base.record(src, id)? else {
+                continue;
+            };
+            let is_acted = |s: &VisibleEntry| self.acted.iter().any(|a| is_same(a, s));
+            let mut all_gone = true;
+            let mut copies = Vec::new();
+            for place in base.name_entries(src, &record)? {
+                let dirs = visible::unified_dir_ids(src, base, place.parent)?;
+                let mut group = visible::entries_for_name(src, base, &dirs, &place.name)?;
+                group.retain(|s| s.versions.iter().any(|v| v.id == id));
+                // If a different file won the name, the linked file appears as a conflict copy.
+                let name = group
+                    .iter()
+                    .find(|s| s.role == EntryRole::Main || !s.link_records.is_empty());
+                all_gone &= match name {
+                    Some(name) => is_acted(name),
+                    None => group.iter().all(is_acted),
+                };
+                let beside = |s: &VisibleEntry| {
+                    s.role != EntryRole::Main && s.link_records.is_empty() && !is_acted(s)
+                };
+                copies.extend(group.into_iter().filter(beside));
+            }
+            if !all_gone {
+                continue;
+            }
+            for copy in copies {
+                let dir = copy.parents.first().copied().unwrap_or(FileId::ROOT);
+                let own = path_id(
+                    &[&dir.as_u128().to_be_bytes()[..], copy.name.as_bytes()].concat(),
+                    Some(self.pushed.commit),
+                );
+                let mut made = intent::delete(self.ctx, &copy)?;
+                let target = EntryTarget {
+                    dirs: &copy.parents,
+                    name: &copy.name,
+                };
+                made.extend(intent::create_from(target, own, &copy));
+                self.out.changes.extend(made);
+            }
+        }
+        Ok(())
+    }
+
+    /// Detects moves. Maps an added path to the index of the matching removed entry.
+    fn detect_moves(&self) -> RecordResult<BTreeMap<Vec<u8>, usize>> {
+        let mut removed: BTreeMap<intent::TypedBlob, Vec<usize>> = BTreeMap::new();
+        for (i, visible) in self.removed.iter().enumerate() {
+            // A moved link needs a new id: its directory may stay at the old place.
+            if visible.kind == FileKind::Gitlink {
+                continue;
+            }
+            let bytes = (
+                visible.kind.posix_kind(),
+                blob_of(self.ctx.src.objs, visible)?,
+            );
+            removed.entry(bytes).or_default().push(i);
+        }
+        let mut added: BTreeMap<intent::TypedBlob, Vec<&PushedNewFile>> = BTreeMap::new();
+        for new in &self.added {
+            let bytes = (kind_of(new.entry.mode), new.entry.id);
+            added.entry(bytes).or_default().push(new);
+        }
+        let mut out = BTreeMap::new();
+        // File ids in unrecorded commits identify moves exactly.
+        let ids: BTreeMap<FileId, usize> = (self.removed.iter().enumerate())
+            .map(|(i, visible)| (visible.id(), i))
+            .collect();
+        for new in &self.added {
+            let mut known = self.pushed.unrecorded.ids(&new.dirs, &new.name);
+            if let Some(i) = known.find_map(|id| ids.get(&id))
+                && !out.values().any(|other| other == i)
+            {
+                out.insert(new.path.clone(), *i);
+            }
+        }
+        // Otherwise match by unique content. Empty files are equal by coincidence and never match.
+        let empty = id_of(ObjectKind::Blob, b"");
+        for (bytes, removed) in removed.iter().filter(|((_, blob), _)| *blob != empty) {
+            let new = added.get(bytes).map(Vec::as_slice);
+            if let ([i], Some([new])) = (removed.as_slice(), new)
+                && !out.contains_key(&new.path)
+                && !out.values().any(|other| other == i)
+            {
+                out.insert(new.path.clone(), *i);
+            }
+        }
+        Ok(out)
+    }
+
+    fn create_or_move(
+        &mut self,
+        new: &PushedNewFile,
+        from: Option<&VisibleEntry>,
+    ) -> RecordResult<()> {
+        let fresh = match self.known_id(&new.dirs, &new.name)? {
+            Some(id) => id,
+            None => self.id_for(&new.path)?,
+        };
+        let target = EntryTarget {
+            dirs: &new.dirs,
+            name: &new.name,
+        };
+        let bytes = match from {
+            Some(from) => self.content_of(from, &new.entry)?,
+            None => (kind_of(new.entry.mode), new.entry.id),
+        };
+        let kind = bytes.0;
+        let mut made = match from {
+            Some(from) => intent::rename(self.ctx, from, target, None, fresh)?,
+            None => intent::create(target, fresh, bytes),
+        };
+        self.write_pushed_content(&mut made, new, (from, bytes), fresh);
+        let is_here = |c: &RecordChange| match c {
+            RecordChange::Move { id, .. } => Some((*id, from.map_or(0o644, |f| f.mode))),
+            RecordChange::Create { id, .. } => {
+                Some((*id, from.map_or_else(|| default_mode(kind), |f| f.mode)))
+            }
+            _ => None,
+        };
+        let here = made.iter().find_map(is_here);
+        self.out.changes.extend(made);
+        if let Some((id, mode)) = here
+            && kind.posix_kind() == FileKind::File
+            && (mode & 0o100 != 0) != (new.entry.mode == EXECUTABLE)
+        {
+            let field = set_mode(mode, new.entry.mode);
+            self.out.changes.push(RecordChange::Field { id, field });
+        }
+        Ok(())
+    }
+
+    /// Returns the id assigned to a new file by an unrecorded commit, if unused locally.
+    fn known_id(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Option<FileId>> {
+        for id in self.pushed.unrecorded.ids(dirs, name) {
+            let is_born = |c: &RecordChange| matches!(c, RecordChange::Create { id: other, .. } if *other == id);
+            let src = self.ctx.src;
+            if !self.out.changes.iter().any(is_born)
+                && self.pushed.base.record(src, id)?.is_none()
+                && self.pushed.current.record(src, id)?.is_none()
+            {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Makes the writes also replace the versions from unrecorded commits.
+    fn supersede_unrecorded(&self, made: &mut [RecordChange], path: &[u8]) {
+        for change in made {
+            if let RecordChange::Write { base, .. } = change {
+                base.extend(self.pushed.unrecorded.dots(path));
+            }
+        }
+    }
+
+    /// Adds a write for a created or moved file if the content changed or unrecorded versions must
+    /// be replaced.
+    fn write_pushed_content(
+        &self,
+        made: &mut Vec<RecordChange>,
+        new: &PushedNewFile,
+        (from, (kind, blob)): (Option<&VisibleEntry>, intent::TypedBlob),
+        fresh: FileId,
+    ) {
+        let dots = self.pushed.unrecorded.dots(&new.path);
+        let same = from.is_none_or(|f| (f.kind, f.blob) == (kind, blob));
+        if same && dots.is_empty() {
+            return;
+        }
+        let moved = made.iter().find_map(|c| match c {
+            RecordChange::Move { id, .. } => Some(*id),
+            _ => None,
+        });
+        let id = moved.unwrap_or(fresh);
+        let versions = from.map_or(&[][..], |f| &f.versions);
+        let own = versions.iter().filter(|v| v.id == id).map(|v| v.content);
+        made.push(RecordChange::Write {
+            id,
+            base: own.chain(dots).collect(),
+            kind,
+            blob,
+        });
+    }
+
+    /// Re-asserts files changed by an unrecorded commit and reverted by the push. The late records
+    /// would otherwise undo the revert.
+    fn reassert_reverted(&mut self) -> RecordResult<()> {
+        let unrecorded = self.pushed.unrecorded;
+        for path in unrecorded.paths() {
+            if self.rewritten.contains(path) || self.added.iter().any(|b| b.path == path) {
+                continue;
+            }
+            let Some(visible) = self.lookup_path(path)? else {
+                continue;
+            };
+            if visible.kind == FileKind::Dir || self.removed.iter().any(|g| is_same(g, &visible)) {
+                continue;
+            }
+            let fresh = self.id_for(path)?;
+            let mut made = intent::reassert(self.ctx, &visible, fresh)?;
+            self.supersede_unrecorded(&mut made, path);
+            self.out.changes.extend(made);
+        }
+        Ok(())
+    }
+
+    /// Looks up a git path in the base state.
+    fn lookup_path(&self, path: &[u8]) -> RecordResult<Option<VisibleEntry>> {
+        let mut dirs = vec![FileId::ROOT];
+        let mut found: Option<VisibleEntry> = None;
+        for name in path.split(|b| *b == b'/') {
+            if let Some(above) = found.take() {
+                dirs = above.dirs;
+            }
+            let Ok(name) = EntryName::new(unescape(name)) else {
+                return Ok(None);
+            };
+            found = visible::lookup(self.ctx.src, self.pushed.base, &dirs, &name)?;
+            if found.is_none() {
+                return Ok(None);
+            }
+        }
+        Ok(found)
+    }
+
+    fn id_for(&self, path: &[u8]) -> RecordResult<FileId> {
+        let (src, pushed) = (self.ctx.src, self.pushed);
+        let (mut id, mut salt) = (path_id(path, None), pushed.commit);
+        // A file that the folder moved elsewhere still has the id of its first path.
+        while pushed.base.record(src, id)?.is_some() || pushed.current.record(src, id)?.is_some() {
+            id = path_id(path, Some(salt));
+            salt = id_of(ObjectKind::Blob, salt.as_slice());
+        }
+        Ok(id)
+    }
+}
+
+/// Derives the id of an imported file from `path`. Pass `commit` if the plain id is already taken.
+#[must_use]
+pub fn path_id(path: &[u8], commit: Option<Oid>) -> FileId {
+    let slash = path.iter().rposition(|b| *b == b'/');
+    let (dir, name) = path.split_at(slash.unwrap_or(0));
+    let half = |bytes: &[u8], commit: Option<Oid>| {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(b"git\0");
+        if let Some(commit) = commit {
+            hasher.update(commit.as_slice());
+        }
+        hasher.update(bytes);
+        let mut out = [0; 8];
+        hasher.finalize_xof().fill(&mut out);
+        u64::from_be_bytes(out)
+    };
+    FileId {
+        branch: half(dir, None) | PATH_BIT,
+        n: half(name, commit),
+    }
+}
+
+fn is_same(a: &VisibleEntry, b: &VisibleEntry) -> bool {
+    (&a.parents, &a.name) == (&b.parents, &b.name)
+}
+
+fn by_name(entries: Vec<TreeEntry>) -> BTreeMap<Vec<u8>, TreeEntry> {
+    entries.into_iter().map(|e| (e.name.clone(), e)).collect()
+}
+
+fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    if dir.is_empty() {
+        return name.to_vec();
+    }
+    [dir, b"/", name].concat()
+}
+
+fn kind_of(mode: u32) -> FileKind {
+    match mode {
+        TREE => FileKind::Dir,
+        LINK => FileKind::Symlink,
+        GITLINK => FileKind::Gitlink,
+        _ => FileKind::File,
+    }
+}
+
+/// Applies git's executable flag to the mode `was`, preserving the remaining bits.
+fn set_mode(was: u32, git: u32) -> MetadataUpdate {
+    MetadataUpdate::SetMode(if git == EXECUTABLE {
+        was | 0o100 | ((was & 0o444) >> 2)
+    } else {
+        was & !0o111
+    })
+}

@@ -1,0 +1,290 @@
+//! Projects a state to a plain git tree.
+//!
+//! Invariant: the tree depends only on the state. A previous projection only saves work, by
+//! supplying the trees of unchanged directories. Empty directories and entries beyond git's depth
+//! limit are omitted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::model::merge::escape::escape;
+use crate::model::merge::visible;
+use crate::model::merge::visible::VisibleEntry;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::{
+    EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry,
+};
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore, conflict, trie};
+use crate::storage::chunk::{manifest, pointer};
+use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
+
+/// Maximum tree depth: git's `core.maxTreeDepth` minus a margin.
+const DEPTH_MAX: usize = 2000;
+
+/// Writes the content tree of `new`. `old` is a previous state and tree to update incrementally.
+///
+/// # Errors
+/// Fails if a state cannot be read or a tree cannot be written.
+pub fn project(
+    src: RecordStore<'_>,
+    old: Option<(&RecordState, Oid)>,
+    new: &RecordState,
+) -> RecordResult<Oid> {
+    let mut projector = TreeProjector {
+        src,
+        new,
+        old,
+        changed: BTreeMap::new(),
+        empty: id_of(ObjectKind::Tree, b""),
+    };
+    if let Some((state, tree)) = old {
+        if tree == projector.empty {
+            // No commit stores the tree of a volume that has only refs.
+            git_tree::put(src.objs, Vec::new())?;
+        }
+        if state == new {
+            return Ok(tree);
+        }
+        projector.find_changed(state)?;
+    }
+    projector.run()
+}
+
+struct TreeProjector<'a> {
+    src: RecordStore<'a>,
+    new: &'a RecordState,
+    old: Option<(&'a RecordState, Oid)>,
+    /// Names whose entries may differ, by directory.
+    changed: BTreeMap<FileId, BTreeSet<EntryName>>,
+    /// Id of the empty tree.
+    empty: Oid,
+}
+
+/// A directory tree under construction.
+struct ProjectionFrame {
+    /// The name in the parent tree.
+    name: Vec<u8>,
+    /// The tree to edit, or `None` to build from scratch.
+    old: Option<Oid>,
+    entries: GitTreeEdits,
+    /// Subdirectories still to be written.
+    subdirs: Vec<(Vec<u8>, Vec<FileId>)>,
+}
+
+impl TreeProjector<'_> {
+    /// Marks the old and new names of the changed records, and the names of the ancestors.
+    fn find_changed(&mut self, old: &RecordState) -> RecordResult<()> {
+        let roots = [old.ids, self.new.ids];
+        trie::visit_differing(self.src, &roots, &mut |_, row: &[Option<&Record>]| {
+            for (r, state) in row.iter().zip([old, self.new]) {
+                // A change to a file affects every hard link.
+                let places = r.map_or(Ok(Vec::new()), |r| state.name_entries(self.src, r))?;
+                for place in places {
+                    self.mark_changed(place.parent, place.name)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn mark_changed(&mut self, parent: FileId, name: EntryName) -> RecordResult<()> {
+        let (mut dir, mut name) = (parent, name);
+        loop {
+            let names = self.changed.entry(dir).or_default();
+            let above_is_noted = !names.is_empty();
+            names.insert(name);
+            if above_is_noted || dir == FileId::ROOT {
+                return Ok(());
+            }
+            let Some(place) = self.new.record(self.src, dir)?.and_then(|r| r.name_entry()) else {
+                return Ok(());
+            };
+            (dir, name) = (place.parent, place.name);
+        }
+    }
+
+    fn run(&self) -> RecordResult<Oid> {
+        let root = vec![FileId::ROOT];
+        let mut stack = vec![self.open(Vec::new(), &root)?];
+        loop {
+            let depth = stack.len();
+            let Some(top) = stack.last_mut() else {
+                return git_tree::put(self.src.objs, Vec::new());
+            };
+            if let Some((name, dirs)) = top.subdirs.pop() {
+                match self.reusable_tree(&dirs)? {
+                    Some(kept) => insert_tree(top, name, kept),
+                    None if depth < DEPTH_MAX => stack.push(self.open(name, &dirs)?),
+                    None => {}
+                }
+                continue;
+            }
+            let Some(done) = stack.pop() else { continue };
+            let tree = match done.old {
+                Some(old) => git_tree::edit(self.src.objs, &old, done.entries)?,
+                None => {
+                    let entries = done.entries.into_values().flatten();
+                    git_tree::put(self.src.objs, entries.collect())?
+                }
+            };
+            let Some(above) = stack.last_mut() else {
+                return Ok(tree);
+            };
+            if tree != self.empty {
+                insert_tree(above, done.name, Some(tree));
+            }
+        }
+    }
+
+    /// Returns the old tree of an unchanged directory: `Some(None)` if empty, `None` if a rebuild
+    /// is needed.
+    fn reusable_tree(&self, dirs: &[FileId]) -> RecordResult<Option<Option<Oid>>> {
+        if dirs.iter().any(|d| self.changed.contains_key(d)) {
+            return Ok(None);
+        }
+        self.old_tree(dirs)
+    }
+
+    /// Returns the directory's old tree, provided the directory had the same ids in the old state.
+    fn old_tree(&self, dirs: &[FileId]) -> RecordResult<Option<Option<Oid>>> {
+        let (Some((old, root)), Some(first)) = (self.old, dirs.first()) else {
+            return Ok(None);
+        };
+        let mut names = Vec::new();
+        let mut at = *first;
+        while at != FileId::ROOT && names.len() < DEPTH_MAX {
+            let Some(place) = old.record(self.src, at)?.and_then(|r| r.name_entry()) else {
+                return Ok(None);
+            };
+            names.push(place.name);
+            at = place.parent;
+        }
+        let (mut group, mut tree) = (vec![FileId::ROOT], Some(root));
+        for name in names.iter().rev() {
+            group = visible::dirs_at(self.src, old, &group, name)?;
+            let null = Oid::null(gix::hash::Kind::Sha1);
+            let name = escape(self.src, name.as_bytes(), FileKind::Dir, &null)?;
+            tree = match tree {
+                None => None,
+                Some(tree) => git_tree::find(self.src.objs, &tree, &name)?
+                    .filter(TreeEntry::is_tree)
+                    .map(|e| e.id),
+            };
+        }
+        Ok((group == dirs).then_some(tree))
+    }
+
+    fn open(&self, name: Vec<u8>, dirs: &[FileId]) -> RecordResult<ProjectionFrame> {
+        let mut frame = ProjectionFrame {
+            name,
+            old: None,
+            entries: GitTreeEdits::new(),
+            subdirs: Vec::new(),
+        };
+        let names: BTreeSet<&EntryName> = dirs
+            .iter()
+            .filter_map(|d| self.changed.get(d))
+            .flatten()
+            .collect();
+        // Conflict-copy names depend on similar and on truncated sibling names. A change to such a
+        // name forces a full rebuild of the directory.
+        let simple = !names
+            .iter()
+            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
+        let kept = if simple { self.old_tree(dirs)? } else { None };
+        let (Some(kept), Some((old, _))) = (kept, self.old) else {
+            for visible in visible::list(self.src, self.new, dirs)? {
+                self.add(&mut frame, &visible)?;
+            }
+            return Ok(frame);
+        };
+        frame.old = kept;
+        for name in &names {
+            for visible in visible::entries_for_name(self.src, old, dirs, name)? {
+                let name = escape(
+                    self.src,
+                    visible.name.as_bytes(),
+                    visible.kind,
+                    &visible.blob,
+                )?;
+                frame.entries.insert(name, None);
+            }
+        }
+        for name in &names {
+            for visible in visible::entries_for_name(self.src, self.new, dirs, name)? {
+                self.add(&mut frame, &visible)?;
+            }
+        }
+        Ok(frame)
+    }
+
+    fn add(&self, frame: &mut ProjectionFrame, visible: &VisibleEntry) -> RecordResult<()> {
+        if !visible.kind.is_in_git() {
+            return Ok(());
+        }
+        let name = escape(
+            self.src,
+            visible.name.as_bytes(),
+            visible.kind,
+            &visible.blob,
+        )?;
+        if visible.kind == FileKind::Dir {
+            frame.subdirs.push((name, visible.dirs.clone()));
+            return Ok(());
+        }
+        let entry = TreeEntry {
+            mode: mode_of(visible),
+            name: name.clone(),
+            id: blob_of(self.src.objs, visible)?,
+        };
+        frame.entries.insert(name, Some(entry));
+        Ok(())
+    }
+}
+
+fn insert_tree(frame: &mut ProjectionFrame, name: Vec<u8>, tree: Option<Oid>) {
+    if let Some(id) = tree {
+        let entry = TreeEntry {
+            mode: TREE,
+            name: name.clone(),
+            id,
+        };
+        frame.entries.insert(name, Some(entry));
+    }
+}
+
+/// Returns the blob for a git tree: the content, or a git-lfs pointer for a large file.
+///
+/// # Errors
+/// Fails if the store cannot be read or written.
+pub fn blob_of(objs: &dyn ObjectStore, visible: &VisibleEntry) -> RecordResult<Oid> {
+    if visible.kind != FileKind::Large {
+        return Ok(visible.blob);
+    }
+    // Only a faulty member writes an invalid manifest head. Expose the raw blob instead of failing.
+    match manifest::parse_head(&objs.get(&visible.blob, ObjectKind::Blob)?) {
+        Ok(head) => Ok(objs.put(ObjectKind::Blob, pointer::pointer(&head))?),
+        Err(_) => Ok(visible.blob),
+    }
+}
+
+/// Returns the git mode of an entry.
+#[must_use]
+pub fn mode_of(visible: &VisibleEntry) -> u32 {
+    match visible.kind {
+        FileKind::Dir => TREE,
+        FileKind::File | FileKind::Large if visible.mode & 0o100 != 0 => EXECUTABLE,
+        FileKind::File
+        | FileKind::Large
+        | FileKind::Fifo
+        | FileKind::Socket
+        | FileKind::CharDevice(_)
+        | FileKind::BlockDevice(_)
+        | FileKind::Link(_) => FILE,
+        FileKind::Symlink => LINK,
+        FileKind::Gitlink => GITLINK,
+    }
+}

@@ -1,0 +1,83 @@
+//! Compares a pushed tree with the tree of the folder. Equal subtrees are never opened.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::base::id::Oid;
+use crate::model::record::RecordResult;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::TreeEntry;
+use crate::storage::git::objects::ObjectStore;
+
+/// Most paths that one push may add by repeating identical subtrees.
+pub const REPEATED_PATHS_MAX: u64 = 2_000_000;
+
+/// Returns the pairs of entries that differ between two directories.
+fn differing_entries(
+    objs: &dyn ObjectStore,
+    trees: [Option<Oid>; 2],
+) -> RecordResult<Vec<[Option<TreeEntry>; 2]>> {
+    let mut rows: BTreeMap<Vec<u8>, [Option<TreeEntry>; 2]> = BTreeMap::new();
+    for (side, tree) in trees.iter().enumerate() {
+        if let Some(tree) = tree.filter(|id| trees[0] != trees[1] && !id.is_empty_tree()) {
+            for entry in git_tree::read(objs, &tree)? {
+                let row = rows.entry(entry.name.clone()).or_default();
+                row[side] = Some(entry);
+            }
+        }
+    }
+    Ok(rows.into_values().filter(|[a, b]| a != b).collect())
+}
+
+fn subtree(entry: Option<TreeEntry>) -> Option<Oid> {
+    entry.filter(TreeEntry::is_tree).map(|entry| entry.id)
+}
+
+/// Returns whether two trees check out the same files. Such trees may still differ in empty
+/// subtrees and in the spelling of modes, such as `100664` for `100644`.
+///
+/// # Errors
+/// If a tree cannot be read.
+pub fn have_same_files(objs: &dyn ObjectStore, a: Oid, b: Oid) -> RecordResult<bool> {
+    let mut pending = vec![[Some(a), Some(b)]];
+    while let Some(trees) = pending.pop() {
+        for row in differing_entries(objs, trees)? {
+            if row.iter().flatten().any(|entry| !entry.is_tree()) {
+                return Ok(false);
+            }
+            pending.push(row.map(subtree));
+        }
+    }
+    Ok(true)
+}
+
+/// Counts the changed paths of `new` that come from repeating a subtree. A dozen small trees that
+/// refer to each other can describe billions of files.
+///
+/// # Errors
+/// If a tree cannot be read.
+pub fn count_repeated_paths(objs: &dyn ObjectStore, old: Oid, new: Oid) -> RecordResult<u64> {
+    let root = [Some(old), Some(new)];
+    let mut totals: HashMap<[Option<Oid>; 2], u64> = HashMap::new();
+    let mut distinct = 0;
+    let mut stack = vec![root];
+    while let Some(trees) = stack.pop() {
+        if totals.contains_key(&trees) {
+            continue;
+        }
+        let rows = differing_entries(objs, trees)?;
+        let own = rows.len() as u64;
+        let below = rows.into_iter().map(|row| row.map(subtree));
+        let below: Vec<_> = below.filter(|[_, new]| new.is_some()).collect();
+        let add = |sum: u64, pair| Some(sum.saturating_add(*totals.get(pair)?));
+        if let Some(total) = below.iter().try_fold(own, add) {
+            distinct += own;
+            totals.insert(trees, total);
+        } else {
+            stack.push(trees);
+            stack.extend(below);
+        }
+    }
+    Ok(totals
+        .get(&root)
+        .map_or(0, |all| all.saturating_sub(distinct)))
+}

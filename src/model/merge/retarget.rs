@@ -1,0 +1,121 @@
+//! Adapts the changes of a push, computed on the pusher's state, to the current state.
+//!
+//! A change names the versions that it replaces by their dots, but a git client knows only bytes
+//! and paths. A version that got a new dot and kept its bytes is still the one the pusher meant.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::{FileId, Oid};
+use crate::base::stamp::Dot;
+use crate::model::record::change::RecordChange;
+use crate::model::record::model::{FileKind, FileVersion, Record};
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore};
+use crate::storage::chunk::{manifest, pointer};
+use crate::storage::git::objects::{ObjectKind, id_of};
+
+/// Returns changes that have the pusher's intended effect on both `base` and `now`.
+///
+/// # Errors
+/// If a state cannot be read.
+pub fn retarget(
+    src: RecordStore<'_>,
+    base: &RecordState,
+    now: &RecordState,
+    changes: Vec<RecordChange>,
+) -> RecordResult<Vec<RecordChange>> {
+    if base.ids == now.ids {
+        return Ok(changes);
+    }
+    let mut out = Vec::with_capacity(changes.len());
+    let mut checked = BTreeSet::from([FileId::ROOT]);
+    for mut change in changes {
+        let Some(id) = change.id() else {
+            out.push(change);
+            continue;
+        };
+        if let (Some(then), Some(current)) = (base.record(src, id)?, now.record(src, id)?) {
+            if let Some((_, dots)) = change.replaced_versions_mut() {
+                add_equal_versions(src, &then, &current, dots)?;
+            }
+            add_equal_places(&then, &current, &mut change);
+        }
+        if let RecordChange::Create { parent, .. } | RecordChange::Move { parent, .. } = &change {
+            out.extend(recreate_directories(src, base, now, *parent, &mut checked)?);
+        }
+        out.push(change);
+    }
+    Ok(out)
+}
+
+/// Returns a version as git sees it: a large file is its pointer.
+fn git_form(src: RecordStore<'_>, version: &FileVersion) -> RecordResult<(FileKind, Oid)> {
+    if version.kind == FileKind::Large
+        && let Ok(head) = manifest::parse_head(&src.objs.get(&version.blob, ObjectKind::Blob)?)
+    {
+        return Ok((
+            FileKind::File,
+            id_of(ObjectKind::Blob, &pointer::pointer(&head)),
+        ));
+    }
+    Ok((version.kind, version.blob))
+}
+
+fn add_equal_versions(
+    src: RecordStore<'_>,
+    then: &Record,
+    current: &Record,
+    dots: &mut Vec<Dot>,
+) -> RecordResult<()> {
+    let named = then
+        .visible_versions()
+        .iter()
+        .filter(|c| dots.contains(&c.stamp.dot()));
+    let intended = named
+        .map(|c| git_form(src, c))
+        .collect::<RecordResult<Vec<_>>>()?;
+    for version in current.visible_versions() {
+        if !dots.contains(&version.stamp.dot()) && intended.contains(&git_form(src, version)?) {
+            dots.push(version.stamp.dot());
+        }
+    }
+    Ok(())
+}
+
+fn add_equal_places(then: &Record, current: &Record, change: &mut RecordChange) {
+    if let RecordChange::Drop { location: dots, .. } | RecordChange::Move { base: dots, .. } =
+        change
+        && let Some(intended) = then.visible_location()
+        && dots.contains(&intended.stamp.dot())
+    {
+        let places = current.location.iter();
+        let equal = places.filter(|l| (l.parent, &l.name) == (intended.parent, &intended.name));
+        dots.extend(equal.map(|l| l.stamp.dot()));
+    }
+}
+
+/// Recreates `dir` and its parents, outermost first, as far as the folder removed them.
+fn recreate_directories(
+    src: RecordStore<'_>,
+    base: &RecordState,
+    now: &RecordState,
+    mut dir: FileId,
+    checked: &mut BTreeSet<FileId>,
+) -> RecordResult<Vec<RecordChange>> {
+    let mut out = Vec::new();
+    while checked.insert(dir)
+        && now.record(src, dir)?.and_then(|r| r.name_entry()).is_none()
+        && let Some(place) = base.record(src, dir)?.and_then(|r| r.name_entry())
+    {
+        out.push(RecordChange::Create {
+            id: dir,
+            parent: place.parent,
+            name: place.name,
+            kind: FileKind::Dir,
+            blob: Oid::null(gix::hash::Kind::Sha1),
+        });
+        dir = place.parent;
+    }
+    out.reverse();
+    Ok(out)
+}

@@ -1,0 +1,255 @@
+//! Content commits: commits of local changes, and derived merge commits for a view of several
+//! heads.
+//!
+//! Invariant: a view commit depends only on the parent content commits and the tree, so every node
+//! computes the same id.
+
+use std::collections::BTreeSet;
+
+use crate::base::commit_time::{CommitTime, CommitTimes};
+use crate::base::id::{BranchId, FileId, Oid};
+use crate::base::limit;
+use crate::base::name::EntryName;
+use crate::base::stamp::{Dot, Hlc, Stamp};
+use crate::model::record::change::RecordChange;
+use crate::model::record::git_commit;
+use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::{RecordError, RecordResult};
+use crate::storage::git::objects::ObjectStore;
+
+/// Header marking a derived merge commit. The value is the version of the merge rules.
+pub const MERGE_HEADER: &str = "cellfs-merge";
+/// Starts the last line of a content commit whose author is a token, not the node.
+pub const TOKEN_TRAILER: &str = "Token: ";
+/// Version of the merge rules. Increment whenever any merge result changes.
+pub const MERGE_VERSION: &str = "2";
+const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + crate::base::format::MERGE);
+/// Header linking a content commit to the record commit.
+pub const DOT_HEADER: &str = "cellfs-dot";
+
+/// Header listing the ids of created and moved files.
+pub const IDS_HEADER: &str = "cellfs-ids";
+
+/// Header of commits that git clients see only in their exported form. Commits of earlier releases
+/// lack it, and clones may have those as they are. The value is the version of the export's rules.
+pub const EXPORT_HEADER: &str = "cellfs-export";
+
+const MERGE_MESSAGE: &[u8] = b"Merge\n";
+
+/// Returns the view commit for `contents`: `None` if empty, the commit itself if single, otherwise
+/// a new merge commit. `tree` is the projection of the merged state.
+///
+/// # Errors
+/// Fails if a commit cannot be read or written.
+pub fn view_commit(
+    objs: &dyn ObjectStore,
+    contents: &[Oid],
+    tree: Oid,
+) -> RecordResult<Option<Oid>> {
+    let parents: BTreeSet<Oid> = contents.iter().copied().collect();
+    if parents.len() < 2 {
+        return Ok(parents.first().copied());
+    }
+    let mut seconds = 0;
+    for p in &parents {
+        seconds = git_commit::read(objs, p)?.seconds().max(seconds);
+    }
+    let signature = identity(NAME, EMAIL, seconds);
+    let commit = GitCommit {
+        tree,
+        parents: parents.into_iter().collect(),
+        author: signature.clone(),
+        committer: signature,
+        extra: vec![(MERGE_HEADER.into(), MERGE_VERSION.into())],
+        message: MERGE_MESSAGE.to_vec(),
+    };
+    commit.put(objs).map(Some)
+}
+
+/// The inputs for a content commit of local changes.
+#[derive(Clone, Debug)]
+pub struct NewContentCommit<'a> {
+    /// The projection of the state.
+    pub tree: Oid,
+    /// The frontier's content commits, or the frontier's view commit.
+    pub parents: Vec<Oid>,
+    /// The dot of the matching record commit.
+    pub dot: Dot,
+    /// The author's name.
+    pub name: &'a str,
+    /// The author's address.
+    pub email: &'a str,
+    /// Seconds since 1970.
+    pub seconds: i64,
+    /// The commit message.
+    pub message: &'a str,
+    /// Created and moved files. See [`placed_files`].
+    pub placed: Vec<(u32, FileId)>,
+}
+
+/// Writes a content commit.
+///
+/// # Errors
+/// Fails if the store cannot be written.
+pub fn write_content_commit(
+    objs: &dyn ObjectStore,
+    new: NewContentCommit<'_>,
+) -> RecordResult<Oid> {
+    let parents: BTreeSet<Oid> = new.parents.into_iter().collect();
+    let signature = identity(new.name, new.email, new.seconds);
+    // A NUL would end the message for git and is an error to fsck.
+    let mut message = new.message.replace('\0', "").into_bytes();
+    if !message.ends_with(b"\n") {
+        message.push(b'\n');
+    }
+    let dot = format!("{} {}", new.dot.branch, new.dot.seq);
+    let mut extra = vec![
+        (DOT_HEADER.into(), dot.into_bytes()),
+        (EXPORT_HEADER.into(), b"2".to_vec()),
+    ];
+    if (1..=limit::NAMED_IDS_MAX).contains(&new.placed.len()) {
+        let ids = encode_ids(new.dot.branch, &new.placed)?;
+        extra.push((IDS_HEADER.into(), ids));
+    }
+    let commit = GitCommit {
+        tree: new.tree,
+        parents: parents.into_iter().collect(),
+        author: signature.clone(),
+        committer: signature,
+        extra,
+        message,
+    };
+    commit.put(objs)
+}
+
+/// Returns the location hash and id of the files created or moved by `changes`. Lets a node without
+/// the records identify the files.
+#[must_use]
+pub fn placed_files(changes: &[RecordChange]) -> Vec<(u32, FileId)> {
+    let placed = changes.iter().filter_map(|c| match c {
+        RecordChange::Create {
+            id,
+            parent,
+            name,
+            kind,
+            ..
+        } if kind.is_in_git() => Some((location_hash(*parent, name), *id)),
+        RecordChange::Move {
+            id, parent, name, ..
+        } => Some((location_hash(*parent, name), *id)),
+        _ => None,
+    });
+    placed.take(limit::NAMED_IDS_MAX + 1).collect()
+}
+
+/// Hashes a directory id and a name. See [`placed_files`].
+#[must_use]
+pub fn location_hash(parent: FileId, name: &EntryName) -> u32 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&parent.as_u128().to_be_bytes());
+    hasher.update(name.as_bytes());
+    let mut out = [0; 4];
+    hasher.finalize_xof().fill(&mut out);
+    u32::from_be_bytes(out)
+}
+
+/// Location hash, file number, and the branch if different from the commit's branch.
+type IdsHeaderEntry = (u32, u64, Option<u64>);
+
+fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> RecordResult<Vec<u8>> {
+    let ids: Vec<IdsHeaderEntry> = placed
+        .iter()
+        .map(|(hash, id)| (*hash, id.n, (id.branch != branch.0).then_some(id.branch)))
+        .collect();
+    let bytes = postcard::to_stdvec(&ids).map_err(RecordError::Encode)?;
+    Ok(data_encoding::BASE64_NOPAD.encode(&bytes).into_bytes())
+}
+
+/// Decodes the [`placed_files`] list of a commit. Returns an empty list for a missing or invalid
+/// header.
+#[must_use]
+pub fn ids_of(commit: &GitCommit) -> Vec<(u32, FileId)> {
+    let (Some(dot), Some(text)) = (dot_of(commit), commit.header(IDS_HEADER)) else {
+        return Vec::new();
+    };
+    let bytes = data_encoding::BASE64_NOPAD.decode(text);
+    let ids: Option<Vec<IdsHeaderEntry>> = bytes.ok().and_then(|b| postcard::from_bytes(&b).ok());
+    let id = |(hash, n, branch): IdsHeaderEntry| {
+        let branch = branch.unwrap_or(dot.branch.0);
+        (hash, FileId { branch, n })
+    };
+    ids.unwrap_or_default().into_iter().map(id).collect()
+}
+
+/// Returns the dot claimed by a content commit's header.
+#[must_use]
+pub fn dot_of(commit: &GitCommit) -> Option<Dot> {
+    let text = std::str::from_utf8(commit.header(DOT_HEADER)?).ok()?;
+    let (branch, seq) = text.split_once(' ')?;
+    Some(Dot {
+        branch: BranchId(u64::from_str_radix(branch, 16).ok()?),
+        seq: seq.parse().ok()?,
+    })
+}
+
+/// Returns the time of a content commit, unless a git client has made the commit.
+#[must_use]
+pub fn time_of_content(commit: &GitCommit, times: &CommitTimes) -> Option<CommitTime> {
+    // `git commit --amend` copies the header, and changes the committer.
+    let Dot { branch, seq } = dot_of(commit).filter(|_| commit.author == commit.committer)?;
+    // The date stands in for the stamp, which it equals unless the log knows better.
+    let date_ms = u64::try_from(commit.seconds()).ok()?.saturating_mul(1000);
+    let hlc = Hlc::default().tick(date_ms);
+    Some(times.time_of(Stamp { hlc, branch, seq }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::record::git_tree;
+    use crate::storage::git::objects::MemoryStore;
+
+    #[test]
+    fn view_commit_is_order_independent() {
+        let objs = MemoryStore::default();
+        let id = |branch, n| FileId { branch, n };
+        let tree = git_tree::put(&objs, Vec::new()).expect("memory");
+        let made: Vec<Oid> = (1..4)
+            .map(|seq| {
+                let new = NewContentCommit {
+                    tree,
+                    parents: Vec::new(),
+                    dot: Dot {
+                        branch: BranchId(5),
+                        seq,
+                    },
+                    name: "A",
+                    email: "a@b",
+                    seconds: 100 + i64::try_from(seq).expect("small"),
+                    message: "m",
+                    placed: vec![(7, id(5, seq)), (8, id(6, 1))],
+                };
+                write_content_commit(&objs, new).expect("memory")
+            })
+            .collect();
+        let dots = made
+            .iter()
+            .map(|m| dot_of(&git_commit::read(&objs, m).expect("a commit")));
+        assert_eq!(dots.flatten().map(|d| d.seq).collect::<Vec<_>>(), [1, 2, 3]);
+        let named = ids_of(&git_commit::read(&objs, &made[2]).expect("a commit"));
+        assert_eq!(named, [(7, id(5, 3)), (8, id(6, 1))]);
+        let back: Vec<Oid> = made.iter().rev().chain(&made).copied().collect();
+        let one = view_commit(&objs, &made, tree)
+            .expect("memory")
+            .expect("a view");
+        assert_eq!(view_commit(&objs, &back, tree).expect("memory"), Some(one));
+        let commit = git_commit::read(&objs, &one).expect("a commit");
+        assert_eq!(commit.seconds(), 103);
+        assert_eq!(commit.header(MERGE_HEADER), Some(MERGE_VERSION.as_bytes()));
+        assert_eq!(
+            view_commit(&objs, &made[..1], tree).expect("memory"),
+            Some(made[0])
+        );
+        assert_eq!(view_commit(&objs, &[], tree).expect("memory"), None);
+    }
+}

@@ -1,0 +1,98 @@
+//! Per-file records with the metadata missing from git trees, stored in tries of git objects.
+//!
+//! A state consists of two tries (file id to record; directory and name to file id) and a blob of
+//! refs. A record commit references a state.
+//!
+//! Invariant: the objects are a pure function of the entries, so equal states have equal ids on
+//! every node. Starts no threads and accesses storage only through
+//! [`crate::storage::git::objects::ObjectStore`].
+
+mod applier;
+pub mod attributes;
+pub mod cache;
+pub mod change;
+pub mod commit;
+pub mod commit_graph;
+pub mod conflict;
+mod cycle;
+pub mod draft;
+mod fields;
+mod fill;
+pub mod gaps;
+pub mod git_commit;
+pub mod git_tree;
+pub mod local_history;
+pub mod model;
+pub mod ref_markers;
+pub mod refs;
+mod skip;
+pub mod state;
+mod text;
+pub mod trie;
+
+use crate::base::id::Oid;
+use crate::storage::git::objects::{ObjectError, ObjectStore};
+
+/// Why records could not be read or written.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecordError {
+    /// An underlying git object is missing, malformed or inaccessible.
+    #[error("records could not be read or written: {0}")]
+    Objects(#[from] ObjectError),
+    /// The commit is not a record commit or is inconsistent.
+    #[error("commit {id} is not a valid record commit: {why}")]
+    Commit {
+        /// The commit.
+        id: Oid,
+        /// Description of the defect.
+        why: &'static str,
+    },
+    /// The commit would exceed the parent limit.
+    #[error("a record commit has at most {max} parents, this one would have {count}")]
+    TooManyParents {
+        /// The required number of parents.
+        count: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Serialization failed.
+    #[error("a record could not be encoded: {0}")]
+    Encode(postcard::Error),
+}
+
+impl RecordError {
+    pub(crate) fn malformed(id: Oid, expected: &'static str, why: impl Into<String>) -> Self {
+        Self::Objects(ObjectError::Malformed {
+            id,
+            expected,
+            why: why.into(),
+        })
+    }
+}
+
+/// Result of record operations.
+pub type RecordResult<T> = Result<T, RecordError>;
+
+/// An object store paired with a cache of decoded trie nodes.
+#[derive(Clone, Copy)]
+pub struct RecordStore<'a> {
+    /// The underlying object store.
+    pub objs: &'a dyn ObjectStore,
+    /// Decoded nodes of the tries.
+    pub cache: &'a cache::TrieCache,
+}
+
+impl<'a> RecordStore<'a> {
+    /// Pairs `objs` with `cache`.
+    #[must_use]
+    pub fn new(objs: &'a dyn ObjectStore, cache: &'a cache::TrieCache) -> Self {
+        Self { objs, cache }
+    }
+}
+
+impl std::fmt::Debug for RecordStore<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RecordStore").finish_non_exhaustive()
+    }
+}

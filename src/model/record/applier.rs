@@ -1,0 +1,573 @@
+//! Applies changes to a state. See [`crate::model::record::change`].
+//!
+//! Invariant: after a change, the visible parts of the file and of every ancestor directory are
+//! asserted instead of derived.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::stamp::{Dot, Stamp};
+use crate::model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
+use crate::model::record::draft::{DotResolver, StateDraft};
+use crate::model::record::fill::orphan_location;
+use crate::model::record::model::{
+    DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, Record,
+};
+use crate::model::record::state::RecordState;
+use crate::model::record::{RecordResult, RecordStore};
+
+/// Applies the `changes` of commit `stamp` and returns the new state.
+///
+/// # Errors
+/// Fails if a state cannot be read or written.
+pub fn apply(
+    src: RecordStore<'_>,
+    dots: &dyn DotResolver,
+    state: &RecordState,
+    stamp: Stamp,
+    changes: &[RecordChange],
+) -> RecordResult<RecordState> {
+    let mut applier = ChangeApplier {
+        draft: StateDraft::new(src, dots, *state, Some(stamp.dot()))?,
+        stamp,
+        touched: BTreeSet::from([FileId::ROOT]),
+        dropped: BTreeMap::new(),
+        former_dots: BTreeMap::new(),
+        unlinked: BTreeMap::new(),
+        nameless: BTreeMap::new(),
+        recreated: BTreeMap::new(),
+    };
+    for change in changes {
+        applier.apply_change(change)?;
+    }
+    applier.remove_nameless()?;
+    applier.restore_nonempty_directories()?;
+    applier.draft.derive_parts()?;
+    applier.draft.finish()
+}
+
+struct ChangeApplier<'a> {
+    draft: StateDraft<'a>,
+    stamp: Stamp,
+    /// Files already asserted, including ancestors.
+    touched: BTreeSet<FileId>,
+    /// Previous records of dropped directories.
+    dropped: BTreeMap<FileId, Record>,
+    /// The dots of parts before re-assertion. Later changes in the batch may still use the old
+    /// dots.
+    former_dots: BTreeMap<FileId, FormerDots>,
+    /// Location dots of dropped hard links, per target file. The next unlink refers to such a link,
+    /// even if the primary location comes from the same commit and shares the dot.
+    unlinked: BTreeMap<FileId, Vec<Dot>>,
+    /// Files left without a name at some point in the batch, with the versions seen by the author.
+    /// A later change may add a new name.
+    nameless: BTreeMap<FileId, BTreeSet<Dot>>,
+    /// The attributes that files had before an earlier commit removed them.
+    recreated: BTreeMap<FileId, FileMetadata>,
+}
+
+#[derive(Default)]
+struct FormerDots {
+    content: Vec<Dot>,
+    location: Vec<Dot>,
+    /// Whether versions were marked as conflict copies at the re-asserted location.
+    marked: bool,
+}
+
+impl ChangeApplier<'_> {
+    fn apply_change(&mut self, change: &RecordChange) -> RecordResult<()> {
+        match change {
+            RecordChange::Create {
+                id,
+                parent,
+                name,
+                kind,
+                blob,
+            } => self.create(*id, (*parent, name), *kind, *blob),
+            RecordChange::Write {
+                id,
+                base,
+                kind,
+                blob,
+            } => self.write(*id, base, *kind, *blob),
+            RecordChange::Move {
+                id,
+                base,
+                parent,
+                name,
+                prev,
+            } => self.move_to(*id, base, (*parent, name), prev.clone()),
+            RecordChange::Drop {
+                id,
+                content,
+                location,
+            } => self.drop_parts(*id, content, location),
+            RecordChange::Unlink {
+                id,
+                content,
+                location,
+            } => self.unlink(*id, content, location),
+            RecordChange::MarkCopy {
+                id,
+                content,
+                location,
+            } => self.mark_copy(*id, *content, *location),
+            RecordChange::Field { id, field } => self.set_field(*id, field.clone()),
+            RecordChange::Ref { name, base, to } => {
+                let stamp = self.stamp;
+                self.draft.refs_mut()?.set(name, base, stamp, *to);
+                Ok(())
+            }
+        }
+    }
+
+    fn is_replaced(&self, stamp: Stamp, base: &[Dot]) -> bool {
+        stamp == self.stamp || base.contains(&stamp.dot())
+    }
+
+    fn new_version(&self, kind: FileKind, blob: Oid, mut over: Vec<Dot>) -> FileVersion {
+        let own = self.stamp.dot();
+        over.retain(|d| *d != PENDING_DOT && *d != own);
+        over.sort_unstable();
+        over.dedup();
+        FileVersion {
+            stamp: self.stamp,
+            kind,
+            blob,
+            replaces: over,
+            copy_at: Vec::new(),
+            unlinked_from: Vec::new(),
+        }
+    }
+
+    fn new_location(
+        &self,
+        (parent, name): (FileId, &EntryName),
+        prev: Option<(FileId, EntryName)>,
+    ) -> FileLocation {
+        FileLocation {
+            stamp: self.stamp,
+            parent,
+            name: name.clone(),
+            prev,
+        }
+    }
+
+    fn create(
+        &mut self,
+        id: FileId,
+        at: (FileId, &EntryName),
+        kind: FileKind,
+        blob: Oid,
+    ) -> RecordResult<()> {
+        self.assert_with_ancestors(at.0)?;
+        let mut record = self.draft.record_or_new(id)?;
+        record.content.retain(|c| c.stamp != self.stamp);
+        record.location.retain(|l| l.stamp != self.stamp);
+        record
+            .content
+            .push(self.new_version(kind, blob, Vec::new()));
+        record.location.push(self.new_location(at, None));
+        record.derived = DerivedParts::default();
+        self.draft.set(id, Some(record))
+    }
+
+    fn write(&mut self, id: FileId, base: &[Dot], kind: FileKind, blob: Oid) -> RecordResult<()> {
+        self.revive_file(id, base)?;
+        self.assert_with_ancestors(id)?;
+        let mut record = self.draft.record_or_new(id)?;
+        let mut over = base.to_vec();
+        let own = record.content.iter().find(|c| c.stamp == self.stamp);
+        over.extend(own.iter().flat_map(|c| &c.replaces));
+        // Preserve conflict-copy marks made earlier in the batch: the name is still taken.
+        let marks = own.map(|c| c.copy_at.clone()).unwrap_or_default();
+        record.content.retain(|c| !self.is_replaced(c.stamp, base));
+        let mut content = self.new_version(kind, blob, over);
+        content.copy_at = marks;
+        record.content.push(content);
+        record.derived.content.clear();
+        self.former_dots.entry(id).or_default().content.clear();
+        // A re-asserted version, scheduled for removal with the last name, shares the dot of the
+        // new version.
+        if let Some(ended) = self.nameless.get_mut(&id) {
+            ended.remove(&self.stamp.dot());
+        }
+        self.draft.set(id, Some(record))
+    }
+
+    fn move_to(
+        &mut self,
+        id: FileId,
+        base: &[Dot],
+        to: (FileId, &EntryName),
+        prev: Option<(FileId, EntryName)>,
+    ) -> RecordResult<()> {
+        if prev.is_none() && self.draft.record_at(self.stamp, id)?.is_none() {
+            self.recall_fields(id, base)?;
+        }
+        self.revive_file(id, base)?;
+        self.assert_with_ancestors(id)?;
+        let mut record = self.draft.record_or_new(id)?;
+        if record.kind() == Some(FileKind::Dir) {
+            self.assert_fallbacks()?;
+            record = self.draft.record_or_new(id)?;
+        }
+        self.assert_with_ancestors(to.0)?;
+        record.location.retain(|l| !self.is_replaced(l.stamp, base));
+        record.location.push(self.new_location(to, prev));
+        record.derived.location = None;
+        let former = self.former_dots.entry(id).or_default();
+        former.location.clear();
+        // The re-asserted location shares the dot of the new location. Marks on the old location
+        // must not carry over.
+        if std::mem::take(&mut former.marked) {
+            let own = self.stamp.dot();
+            for c in &mut record.content {
+                c.copy_at.retain(|d| *d != own);
+            }
+        }
+        self.draft.set(id, Some(record))
+    }
+
+    fn drop_parts(&mut self, id: FileId, content: &[Dot], location: &[Dot]) -> RecordResult<()> {
+        let Some(before) = self.draft.record(id)? else {
+            return Ok(());
+        };
+        if let Some(place) = before.name_entry() {
+            self.assert_with_ancestors(place.parent)?;
+        }
+        let is_dir = before.kind() == Some(FileKind::Dir);
+        if is_dir {
+            self.assert_fallbacks()?;
+        }
+        if let Some(file) = before.kind().and_then(FileKind::link_target) {
+            let places = before.visible_location().map(|l| l.stamp.dot());
+            self.unlinked.entry(file).or_default().extend(places);
+        }
+        let mut record = self.draft.record_or_new(id)?;
+        let old = record.clone();
+        // Drop parts written earlier in the batch only if the change refers to the parts.
+        let former = self.former_dots.get(&id);
+        let own = |dots: &[Dot], former_dots: Option<&Vec<Dot>>| {
+            let mut former_dots = former_dots.into_iter().flatten();
+            dots.contains(&PENDING_DOT) || former_dots.any(|d| dots.contains(d))
+        };
+        let own_content = own(content, former.map(|f| &f.content));
+        let own_location = own(location, former.map(|f| &f.location));
+        let named = |at: Stamp, dots: &[Dot], own: bool| {
+            dots.contains(&at.dot()) || (own && at == self.stamp)
+        };
+        record
+            .content
+            .retain(|c| !named(c.stamp, content, own_content));
+        record
+            .location
+            .retain(|l| !named(l.stamp, location, own_location));
+        if !record.content.is_empty() {
+            // A concurrent version survives and keeps the location.
+            record.location = old.location;
+        } else if !record.location.is_empty() && !location.is_empty() {
+            // A concurrent move keeps the file alive.
+            record.content = old.content;
+        } else {
+            record.location.clear();
+            record.derived = DerivedParts::default();
+            if is_dir {
+                self.dropped.entry(id).or_insert(before);
+            }
+        }
+        let dead = !record.is_asserted() && record.derived == DerivedParts::default();
+        self.draft.set(id, (!dead).then_some(record))
+    }
+
+    /// Removes a name of a hard-linked file: the primary location, or a link dropped by an earlier
+    /// change.
+    ///
+    /// The versions remain for the surviving names, marked so the removed name is never revived.
+    /// Removing the last name removes the versions.
+    fn unlink(&mut self, id: FileId, content: &[Dot], location: &[Dot]) -> RecordResult<()> {
+        if self.draft.record(id)?.is_none() {
+            return Ok(());
+        }
+        self.assert_with_ancestors(id)?;
+        let mut record = self.draft.record_or_new(id)?;
+        let own = self.stamp.dot();
+        let former = self.former_dots.get(&id);
+        let resolve = |dot: Dot, former_dots: Option<&Vec<Dot>>| {
+            let is_own = dot == PENDING_DOT || former_dots.is_some_and(|f| f.contains(&dot));
+            if is_own { own } else { dot }
+        };
+        let named = |dots: &[Dot], former_dots: Option<&Vec<Dot>>| -> BTreeSet<Dot> {
+            let both = dots.iter().flat_map(|d| [*d, resolve(*d, former_dots)]);
+            both.filter(|d| *d != PENDING_DOT).collect()
+        };
+        let content = named(content, former.map(|f| &f.content));
+        let location = named(location, former.map(|f| &f.location));
+        for c in &mut record.content {
+            if content.contains(&c.stamp.dot()) {
+                let all = c.unlinked_from.iter().chain(&location).copied();
+                c.unlinked_from = all.collect::<BTreeSet<Dot>>().into_iter().collect();
+            }
+        }
+        let others = self.unlinked.get_mut(&id);
+        let other = others.as_ref().and_then(|all| {
+            let named = |d: &Dot| location.contains(d);
+            all.iter().position(named)
+        });
+        if let (Some(all), Some(at)) = (others, other) {
+            all.remove(at);
+        } else {
+            record
+                .location
+                .retain(|l| !location.contains(&l.stamp.dot()));
+        }
+        record.derived.location = None;
+        if record.location.is_empty() && self.draft.links(id)?.is_empty() {
+            self.nameless.entry(id).or_default().extend(content);
+        }
+        self.draft.set(id, Some(record))
+    }
+
+    /// Removes the seen versions of files still without a name.
+    fn remove_nameless(&mut self) -> RecordResult<()> {
+        for (id, content) in std::mem::take(&mut self.nameless) {
+            let Some(mut record) = self.draft.record(id)? else {
+                continue;
+            };
+            if !record.location.is_empty() || !self.draft.links(id)?.is_empty() {
+                continue;
+            }
+            record.content.retain(|c| !content.contains(&c.stamp.dot()));
+            let lives = !record.content.is_empty();
+            self.draft.set(id, lives.then_some(record))?;
+        }
+        Ok(())
+    }
+
+    fn mark_copy(&mut self, id: FileId, content: Dot, location: Dot) -> RecordResult<()> {
+        let Some(record) = self.draft.record(id)? else {
+            return Ok(());
+        };
+        if !record.is_asserted() || record.content.is_empty() || record.location.is_empty() {
+            self.assert_with_ancestors(id)?;
+        }
+        let own = self.stamp.dot();
+        let former = self.former_dots.get(&id);
+        let resolve = |dot: Dot, former_dots: Option<&Vec<Dot>>| {
+            let is_own = dot == PENDING_DOT || former_dots.is_some_and(|f| f.contains(&dot));
+            if is_own { own } else { dot }
+        };
+        let content = resolve(content, former.map(|f| &f.content));
+        let intended = location == PENDING_DOT;
+        let location = resolve(location, former.map(|f| &f.location));
+        if location == own {
+            self.former_dots.entry(id).or_default().marked = !intended;
+        }
+        let mut record = self.draft.record_or_new(id)?;
+        if let Some(c) = record.content.iter_mut().find(|c| c.stamp.dot() == content) {
+            c.copy_at.push(location);
+            c.copy_at.sort_unstable();
+            c.copy_at.dedup();
+        }
+        self.draft.set(id, Some(record))
+    }
+
+    fn set_field(&mut self, id: FileId, field: MetadataUpdate) -> RecordResult<()> {
+        let mut record = match self.draft.record(id)? {
+            Some(r) => r,
+            None if id == FileId::ROOT => Record::new(id),
+            None => return Ok(()),
+        };
+        let before = match field {
+            MetadataUpdate::SetMtime(_) => None,
+            _ => self.draft.record_at(self.stamp, id)?.map(|r| r.fields),
+        };
+        let before = before.or_else(|| self.recreated.get(&id).cloned());
+        // A file that came by git has no mode of its own, and shows the default.
+        let keeps_default = field == MetadataUpdate::SetMode(0o644)
+            && record.kind().map(FileKind::posix_kind) == Some(FileKind::File)
+            && before.as_ref().is_some_and(|fields| fields.mode.is_none());
+        match keeps_default {
+            true => record.fields.mode = None,
+            false => record
+                .fields
+                .assign(field, self.stamp, &before.unwrap_or_default()),
+        }
+        self.draft.set(id, Some(record))
+    }
+
+    /// Notes the attributes that a removed file had in the latest of the commits `base`.
+    fn recall_fields(&mut self, id: FileId, base: &[Dot]) -> RecordResult<()> {
+        let mut all = Vec::new();
+        for dot in base.iter().filter(|dot| **dot != PENDING_DOT) {
+            let stamp = Stamp {
+                branch: dot.branch,
+                seq: dot.seq,
+                ..Stamp::default()
+            };
+            all.extend(self.draft.record_at(stamp, id)?.map(|r| r.fields));
+        }
+        let latest = all.into_iter().max_by_key(FileMetadata::last_change);
+        self.recreated.extend(latest.map(|fields| (id, fields)));
+        Ok(())
+    }
+
+    /// Turns the derived parts of a file and of every ancestor into asserted parts.
+    fn assert_with_ancestors(&mut self, id: FileId) -> RecordResult<()> {
+        let mut next = Some(id);
+        while let Some(id) = next {
+            if !self.touched.insert(id) {
+                return Ok(());
+            }
+            let Some(mut record) = self.draft.record(id)? else {
+                return Ok(());
+            };
+            let place = record.name_entry();
+            next = place.map(|p| p.parent);
+            if record.derived == DerivedParts::default() {
+                continue;
+            }
+            let asserts = record.location.is_empty();
+            let derived_dot = record.derived.location.as_ref().map(|l| l.stamp.dot());
+            if record.location.is_empty()
+                && let Some(l) = record.derived.location.take()
+            {
+                let former = self.former_dots.entry(id).or_default();
+                former.location.push(l.stamp.dot());
+                record
+                    .location
+                    .push(self.new_location((l.parent, &l.name), None));
+            }
+            let own = self.stamp.dot();
+            let mut derived_versions = std::mem::take(&mut record.derived.content);
+            if !record.content.is_empty() && !derived_versions.is_empty() {
+                // Drop the unlinked versions. The remaining versions keep the current visible
+                // names.
+                let stays_copy =
+                    |c: &FileVersion| derived_dot.is_some_and(|l| c.copy_at.contains(&l));
+                for c in derived_versions.iter_mut().filter(|c| stays_copy(c)) {
+                    c.copy_at.push(own);
+                    c.copy_at.sort_unstable();
+                    self.former_dots.entry(id).or_default().marked = true;
+                }
+                record.content = derived_versions;
+            } else if let Some(c) = derived_versions.pop() {
+                let former = self.former_dots.entry(id).or_default();
+                former.content.push(c.stamp.dot());
+                let over = match c.kind {
+                    FileKind::Dir => Vec::new(),
+                    _ => vec![c.stamp.dot()],
+                };
+                record.content.push(self.new_version(c.kind, c.blob, over));
+            }
+            let is_placed = asserts && record.kind() == Some(FileKind::Dir);
+            self.draft.set(id, Some(record))?;
+            if is_placed {
+                self.assert_fallbacks()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asserts the current location of every directory displaced by cycle breaking. Otherwise a
+    /// change to the hierarchy could dissolve the cycle and move unrelated directories.
+    fn assert_fallbacks(&mut self) -> RecordResult<()> {
+        for id in std::mem::take(&mut self.draft.displaced) {
+            self.assert_with_ancestors(id)?;
+            let Some(mut record) = self.draft.record(id)? else {
+                continue;
+            };
+            if let Some(l) = record.derived.location.take() {
+                let former = self.former_dots.entry(id).or_default();
+                let replaced = record.location.iter().map(|l| l.stamp.dot());
+                former.location.extend(replaced);
+                record.location = vec![self.new_location((l.parent, &l.name), None)];
+                self.draft.set(id, Some(record))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the location and content of a deleted file from the commits in `base`.
+    fn revive_file(&mut self, id: FileId, base: &[Dot]) -> RecordResult<()> {
+        let record = self.draft.record(id)?;
+        if id == FileId::ROOT || record.as_ref().is_some_and(|r| r.name_entry().is_some()) {
+            return Ok(());
+        }
+        // A file with hard links is still alive, and the batch may yet link a nameless file.
+        let may_have = self.nameless.contains_key(&id);
+        if record.is_some() && (may_have || !self.draft.links(id)?.is_empty()) {
+            return Ok(());
+        }
+        let mut record = record.unwrap_or_else(|| Record::new(id));
+        for dot in base {
+            let stamp = Stamp {
+                branch: dot.branch,
+                seq: dot.seq,
+                ..Stamp::default()
+            };
+            let Some(then) = self.draft.record_at(stamp, id)? else {
+                continue;
+            };
+            if let (Some(l), Some(c)) = (then.visible_location(), then.visible_versions().first()) {
+                self.revive_directory(l.parent, stamp)?;
+                let over = vec![c.stamp.dot()];
+                record.content = vec![self.new_version(c.kind, c.blob, over)];
+                record.location = vec![self.new_location((l.parent, &l.name), None)];
+                let former = self.former_dots.entry(id).or_default();
+                former.content.push(c.stamp.dot());
+                former.location.push(l.stamp.dot());
+                return self.draft.set(id, Some(record));
+            }
+        }
+        // No known commit has the file, so use a conflict name in the root.
+        let lost = orphan_location(id, self.stamp, None);
+        record.location = vec![lost];
+        self.draft.set(id, Some(record))
+    }
+
+    fn revive_directory(&mut self, id: FileId, then: Stamp) -> RecordResult<()> {
+        let mut next = id;
+        while next != FileId::ROOT {
+            let now = self.draft.record(next)?;
+            if now.is_some_and(|r| r.name_entry().is_some()) {
+                return Ok(());
+            }
+            let mut record = Record::new(next);
+            let was = self.draft.record_at(then, next)?;
+            let location = match was.as_ref().and_then(Record::visible_location) {
+                Some(l) => self.new_location((l.parent, &l.name), None),
+                None => orphan_location(next, self.stamp, None),
+            };
+            let parent = location.parent;
+            let null = Oid::null(gix::hash::Kind::Sha1);
+            record.content = vec![self.new_version(FileKind::Dir, null, Vec::new())];
+            record.location = vec![location];
+            self.draft.set(next, Some(record))?;
+            next = parent;
+        }
+        Ok(())
+    }
+
+    /// Restores dropped directories with visible children.
+    fn restore_nonempty_directories(&mut self) -> RecordResult<()> {
+        let mut again = true;
+        while again {
+            again = false;
+            for (id, before) in std::mem::take(&mut self.dropped) {
+                let gone = self.draft.record(id)?.is_none();
+                if !gone {
+                    continue;
+                }
+                if self.draft.children(id)?.is_empty() {
+                    self.dropped.insert(id, before);
+                } else {
+                    self.draft.set(id, Some(before))?;
+                    again = true;
+                }
+            }
+        }
+        Ok(())
+    }
+}

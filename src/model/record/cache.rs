@@ -1,0 +1,42 @@
+//! LRU cache of decoded trie nodes. Nodes are immutable, so entries never become stale.
+
+use std::sync::Mutex;
+
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::Oid;
+use crate::model::record::model::Record;
+use crate::model::record::state::NameEntry;
+use crate::model::record::trie::TrieNode;
+
+/// Cache capacity per trie. A leaf of 64 records or names takes about 10 kB, more with
+/// multi-version files.
+const BYTES_MAX: usize = 32 << 20;
+
+/// Thread-safe cache for the nodes of the record trie and the name trie.
+pub struct TrieCache {
+    pub(crate) ids: Mutex<BytesLru<Oid, TrieNode<Record>>>,
+    pub(crate) names: Mutex<BytesLru<Oid, TrieNode<NameEntry>>>,
+}
+
+impl TrieCache {
+    /// Creates a cache of at most `max` bytes per trie.
+    #[must_use]
+    pub fn new(max: usize) -> Self {
+        Self {
+            ids: Mutex::new(BytesLru::new(max)),
+            names: Mutex::new(BytesLru::new(max)),
+        }
+    }
+}
+
+impl Default for TrieCache {
+    fn default() -> Self {
+        Self::new(BYTES_MAX)
+    }
+}
+
+impl std::fmt::Debug for TrieCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TrieCache").finish_non_exhaustive()
+    }
+}

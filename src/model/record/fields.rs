@@ -1,0 +1,50 @@
+//! Sets the attributes of a record.
+//!
+//! Invariant: a mode, owner or extended attribute that a commit leaves at its previous value keeps
+//! its previous stamp. Editors set these again on every save, and a new stamp would override a
+//! real change that another node made in the meantime. Pure. Threads: any.
+
+use crate::base::stamp::Stamp;
+use crate::model::record::change::MetadataUpdate;
+use crate::model::record::model::{FileMetadata, LwwRegister};
+
+impl FileMetadata {
+    /// Returns the last commit that changed an attribute other than the time.
+    pub(crate) fn last_change(&self) -> Option<Stamp> {
+        let plain = [self.mode, self.uid, self.gid]
+            .into_iter()
+            .flatten()
+            .map(|f| f.stamp);
+        plain.chain(self.xattrs.values().map(|f| f.stamp)).max()
+    }
+
+    /// Sets one attribute in the commit `stamp`. `before` has the values before that commit.
+    pub(crate) fn assign(&mut self, field: MetadataUpdate, stamp: Stamp, before: &Self) {
+        match field {
+            MetadataUpdate::SetMtime(value) => self.mtime = Some(LwwRegister { stamp, value }),
+            MetadataUpdate::SetMode(value) => {
+                self.mode = Some(stamp_if_changed(before.mode, value, stamp));
+            }
+            MetadataUpdate::SetUid(value) => {
+                self.uid = Some(stamp_if_changed(before.uid, value, stamp));
+            }
+            MetadataUpdate::SetGid(value) => {
+                self.gid = Some(stamp_if_changed(before.gid, value, stamp));
+            }
+            MetadataUpdate::SetXattr { name, value } => {
+                let value = stamp_if_changed(before.xattrs.get(&name).cloned(), value, stamp);
+                self.xattrs.insert(name, value);
+            }
+        }
+    }
+}
+
+fn stamp_if_changed<T: PartialEq>(
+    before: Option<LwwRegister<T>>,
+    value: T,
+    stamp: Stamp,
+) -> LwwRegister<T> {
+    before
+        .filter(|old| old.value == value)
+        .unwrap_or(LwwRegister { stamp, value })
+}

@@ -1,0 +1,199 @@
+//! The replicated record of the versions that a purge met without having listed them.
+//!
+//! A purge lists what its author has. A returning node can bring further versions, and notes for
+//! each whether it was removed or stays. A version that stays holds the purge until a later purge
+//! removes the version or a user accepts it. All functions here are pure.
+
+use std::collections::{BTreeSet, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{HistoryGaps, oid_list};
+use crate::base::id::Oid;
+use crate::model::record::model::oid_bytes;
+use crate::model::record::refs::RefValue;
+
+/// What became of a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum UnlistedFate {
+    /// The purge took the version from its path.
+    Removed,
+    /// The version stays.
+    Kept,
+    /// A user has agreed that the version stays.
+    Accepted,
+}
+
+/// A version that the user did not see when confirming a purge.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UnlistedVersion {
+    /// The note of the purge that the user made.
+    #[serde(with = "oid_bytes")]
+    pub purge: Oid,
+    /// The path, which is empty for content that is stored by id.
+    pub path: Vec<u8>,
+    /// The content, or a large file's pointer.
+    #[serde(with = "oid_bytes")]
+    pub blob: Oid,
+    /// The size of the content.
+    pub bytes: u64,
+    /// What became of the version.
+    pub fate: UnlistedFate,
+}
+
+/// The content of a note in [`crate::model::record::ref_markers::PURGE_FINDINGS`]. Every commit that adds
+/// a purge adds such a note too, except in release 0.1.0.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeFindings {
+    /// The name of the node that examined the versions.
+    pub node: String,
+    /// The purges that the purge of the same commit extends. Empty if a user made that purge.
+    #[serde(with = "oid_list")]
+    pub extends: BTreeSet<Oid>,
+    /// The versions.
+    pub versions: BTreeSet<UnlistedVersion>,
+}
+
+impl HistoryGaps {
+    /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has none.
+    #[must_use]
+    pub fn findings_beside(&self, purge: &RefValue) -> Option<&PurgeFindings> {
+        let found = self.findings.iter().find(|it| it.0.stamp == purge.stamp);
+        found.map(|it| &it.1)
+    }
+
+    /// Returns the purges that a purge extends, or `None` if a user made the purge.
+    #[must_use]
+    pub fn extended_by(&self, purge: &RefValue) -> Option<&BTreeSet<Oid>> {
+        let extended = self.findings_beside(purge).map(|it| &it.extends);
+        extended.filter(|it| !it.is_empty())
+    }
+
+    /// Returns a purge and its extensions.
+    #[must_use]
+    pub fn with_extensions(&self, purge: Oid) -> BTreeSet<Oid> {
+        let extends =
+            |note: &&RefValue| self.extended_by(note).is_some_and(|it| it.contains(&purge));
+        let notes = self.purges.iter().map(|it| &it.0).filter(extends);
+        notes.map(|note| note.to).chain([purge]).collect()
+    }
+
+    /// Returns the purges that a node must finish before `purge` is done there: the purge, its
+    /// extensions, and later purges of the versions that it kept.
+    #[must_use]
+    pub fn parts_of(&self, purge: Oid) -> BTreeSet<Oid> {
+        let mut parts = self.with_extensions(purge);
+        for (note, _, version) in self.unlisted(UnlistedFate::Kept) {
+            if version.purge == purge {
+                parts.extend(self.later_purge_of(note, version.blob));
+            }
+        }
+        parts
+    }
+
+    /// Lists the versions with a fate, each with its note and the name of the note's author.
+    pub fn unlisted(
+        &self,
+        fate: UnlistedFate,
+    ) -> impl Iterator<Item = (&RefValue, &str, &UnlistedVersion)> {
+        let all = self.findings.iter().flat_map(|(note, findings)| {
+            let versions = findings.versions.iter();
+            versions.map(move |version| (note, findings.node.as_str(), version))
+        });
+        all.filter(move |it| it.2.fate == fate)
+    }
+
+    /// Like [`Self::unlisted`], for the kept versions that no later purge has removed.
+    pub fn kept_versions(&self) -> impl Iterator<Item = (&RefValue, &str, &UnlistedVersion)> {
+        let kept = self.unlisted(UnlistedFate::Kept);
+        kept.filter(|(note, _, version)| self.later_purge_of(note, version.blob).is_none())
+    }
+
+    /// Returns the purged blobs that every node stores for the sake of kept versions. From the next
+    /// cut on, only the commits that stay keep such a blob.
+    #[must_use]
+    pub fn spared_blobs(&self) -> HashSet<Oid> {
+        let recent = self.kept_versions();
+        let recent = recent.filter(|it| self.stand_in(it.0.stamp.dot()).is_none());
+        let blobs = recent.map(|it| it.2.blob);
+        blobs.filter(|id| self.objects.blobs.contains(id)).collect()
+    }
+
+    /// Returns the path and the blob of each version that a user has accepted for a purge.
+    #[must_use]
+    pub fn accepted_versions(&self, purge: Oid) -> HashSet<(&[u8], Oid)> {
+        let accepted = self.unlisted(UnlistedFate::Accepted).map(|it| it.2);
+        let own = accepted.filter(|it| it.purge == purge);
+        own.map(|it| (it.path.as_slice(), it.blob)).collect()
+    }
+
+    fn later_purge_of(&self, finding: &RefValue, blob: Oid) -> Option<Oid> {
+        if !self.objects.blobs.contains(&blob) {
+            return None;
+        }
+        let mut later = self.purges.iter().filter(|it| it.0.stamp > finding.stamp);
+        let found = later.find(|it| it.1.blobs.contains(&blob));
+        found.map(|it| it.0.to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::base::stamp::{Hlc, Stamp};
+    use crate::model::record::gaps::PurgeOrder;
+
+    fn id(n: u8) -> Oid {
+        Oid::from([n; 20])
+    }
+
+    fn note(n: u8) -> RefValue {
+        let stamp = Stamp {
+            hlc: Hlc(n.into()),
+            branch: BranchId(1),
+            seq: n.into(),
+        };
+        RefValue { stamp, to: id(n) }
+    }
+
+    /// Purge 1 lists blob 100. Commit 2 extends the purge and keeps a copy of that blob.
+    fn gaps_with(later_blob: u8) -> HistoryGaps {
+        let purge = |n, blob| {
+            let blobs = vec![id(blob)];
+            let order = PurgeOrder {
+                blobs,
+                ..PurgeOrder::default()
+            };
+            (note(n), order)
+        };
+        let kept = UnlistedVersion {
+            purge: id(1),
+            path: b"copy".to_vec(),
+            blob: id(100),
+            bytes: 1,
+            fate: UnlistedFate::Kept,
+        };
+        let findings = PurgeFindings {
+            node: String::new(),
+            extends: [id(1)].into(),
+            versions: [kept].into(),
+        };
+        let purges = vec![purge(3, later_blob), purge(2, 101), purge(1, 100)];
+        let mut gaps = HistoryGaps::new(Vec::new(), purges);
+        gaps.findings = vec![(note(2), findings)];
+        gaps
+    }
+
+    #[test]
+    fn kept_version_stays_until_a_later_purge_lists_it() {
+        let unrelated = gaps_with(102);
+        assert_eq!(unrelated.spared_blobs(), [id(100)].into());
+        assert_eq!(unrelated.parts_of(id(1)), [id(1), id(2)].into());
+        assert_eq!(unrelated.parts_of(id(3)), [id(3)].into());
+
+        let removed = gaps_with(100);
+        assert_eq!(removed.kept_versions().count(), 0);
+        assert_eq!(removed.parts_of(id(1)), [id(1), id(2), id(3)].into());
+    }
+}

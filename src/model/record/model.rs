@@ -1,0 +1,227 @@
+//! The per-file record: the unit of storage and merging.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::stamp::{Dot, Stamp};
+
+/// The type of a file.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+pub enum FileKind {
+    /// A directory. [`FileVersion::blob`] is the null id.
+    Dir,
+    /// A regular file. The blob holds the content.
+    File,
+    /// A symbolic link. The blob holds the target.
+    Symlink,
+    /// A submodule pushed through git. Preserved, but hidden in mounts.
+    Gitlink,
+    /// A named pipe. Has no blob and exists only in records, not in git trees.
+    Fifo,
+    /// A socket. Exists only in records.
+    Socket,
+    /// A character device, with Linux's 32-bit device number. Exists only in records.
+    CharDevice(u32),
+    /// A block device, with the device number. Exists only in records.
+    BlockDevice(u32),
+    /// A hard link to the given file.
+    Link(FileId),
+    /// A chunked regular file. The blob is the manifest head ([`crate::storage::chunk::manifest`]), and git
+    /// trees hold a git-lfs pointer.
+    Large,
+}
+
+impl FileKind {
+    /// Returns whether git trees can represent the type.
+    #[must_use]
+    pub fn is_in_git(self) -> bool {
+        matches!(
+            self,
+            Self::Dir | Self::File | Self::Symlink | Self::Gitlink | Self::Large
+        )
+    }
+
+    /// Returns whether the type has content readable and writable through a mount.
+    #[must_use]
+    pub fn has_bytes(self) -> bool {
+        matches!(self, Self::File | Self::Symlink | Self::Large)
+    }
+
+    /// Returns the type as seen by programs, mapping `Large` to `File`.
+    #[must_use]
+    pub fn posix_kind(self) -> Self {
+        match self {
+            Self::Large => Self::File,
+            other => other,
+        }
+    }
+
+    /// Returns the target of a hard link.
+    #[must_use]
+    pub fn link_target(self) -> Option<FileId> {
+        match self {
+            Self::Link(id) => Some(id),
+            _ => None,
+        }
+    }
+}
+
+/// A surviving version of a file's content, identified by the writing commit.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct FileVersion {
+    /// The writing commit.
+    pub stamp: Stamp,
+    /// The file type.
+    pub kind: FileKind,
+    /// The content.
+    #[serde(with = "oid_bytes")]
+    pub blob: Oid,
+    /// Sorted dots of the versions seen and replaced by the writer. Used to find merge bases.
+    pub replaces: Vec<Dot>,
+    /// Sorted dots of the locations where the version permanently remains a conflict copy, because
+    /// the winning version was removed or renamed.
+    pub copy_at: Vec<Dot>,
+    /// Sorted dots of locations (primary or hard link) unlinked while the file had further names.
+    /// The version never revives such a location.
+    pub unlinked_from: Vec<Dot>,
+}
+
+/// A surviving location of a file.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct FileLocation {
+    /// The commit creating or moving the file.
+    pub stamp: Stamp,
+    /// The parent directory.
+    pub parent: FileId,
+    /// The entry name.
+    pub name: EntryName,
+    /// The previous location, for undoing the move to break a cycle.
+    pub prev: Option<(FileId, EntryName)>,
+}
+
+/// A last-writer-wins register: the value with the later stamp wins.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct LwwRegister<T> {
+    /// The commit setting the value.
+    pub stamp: Stamp,
+    /// The value.
+    pub value: T,
+}
+
+/// File metadata. Fields merge independently by last writer and never conflict.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
+pub struct FileMetadata {
+    /// Permission bits (12 bits, no file type).
+    pub mode: Option<LwwRegister<u32>>,
+    /// Modification time, nanoseconds since 1970.
+    pub mtime: Option<LwwRegister<i64>>,
+    /// Owner. Defaults to the owner of the mount.
+    pub uid: Option<LwwRegister<u32>>,
+    /// Group. Defaults to the group of the mount.
+    pub gid: Option<LwwRegister<u32>>,
+    /// Extended attributes, including ACLs. Merged independently by name.
+    pub xattrs: BTreeMap<XattrName, LwwRegister<Option<Vec<u8>>>>,
+}
+
+/// Name of an extended attribute including the namespace, such as `user.x`.
+pub type XattrName = Vec<u8>;
+
+/// The replicated state of a file.
+///
+/// `content` and `location` are the asserted parts, written by commits. The lists are sorted by
+/// stamp, latest first, without duplicates.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct Record {
+    /// The file id.
+    pub id: FileId,
+    /// Surviving versions. Concurrent edits leave several.
+    pub content: Vec<FileVersion>,
+    /// Surviving locations. Concurrent moves leave several, and the first is visible.
+    pub location: Vec<FileLocation>,
+    /// Metadata.
+    pub fields: FileMetadata,
+    /// Parts computed by the merge, such as the location of a deleted file kept alive by a
+    /// concurrent write. Identical on nodes with the same heads.
+    pub derived: DerivedParts,
+}
+
+/// See [`Record::derived`]. Empty for most files, so large fields are boxed.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
+pub struct DerivedParts {
+    /// Overrides the asserted versions if non-empty. Holds a substitute for missing content or,
+    /// after the last name was removed, the versions not unlinked from every name.
+    pub content: Vec<FileVersion>,
+    /// Substitute for a missing location, or for a location causing a directory cycle.
+    pub location: Option<Box<FileLocation>>,
+    /// The result of merging concurrent versions without a conflict.
+    pub text: Option<Box<MergedText>>,
+    /// Number of hard links to the file. See [`FileKind::Link`].
+    pub links: u32,
+}
+
+/// The merged content of several versions.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct MergedText {
+    /// The merged blob.
+    #[serde(with = "oid_bytes")]
+    pub blob: Oid,
+    /// Dots of the merged versions, latest first.
+    pub versions: Vec<Dot>,
+}
+
+/// Object ids as 20 raw bytes.
+pub mod oid_bytes {
+    use gix::ObjectId;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    /// Writes the 20 bytes.
+    ///
+    /// # Errors
+    /// Returns the serializer's error.
+    pub fn serialize<S: Serializer>(id: &ObjectId, s: S) -> Result<S::Ok, S::Error> {
+        <[u8; 20]>::try_from(id.as_slice())
+            .map_err(serde::ser::Error::custom)?
+            .serialize(s)
+    }
+
+    /// Reads 20 bytes.
+    ///
+    /// # Errors
+    /// Returns the deserializer's error.
+    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<ObjectId, D::Error> {
+        Ok(ObjectId::from(<[u8; 20]>::deserialize(d)?))
+    }
+}
+
+/// Optional object ids as 20 raw bytes.
+pub mod maybe_oid_bytes {
+    use gix::ObjectId;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    /// Writes an optional id.
+    ///
+    /// # Errors
+    /// Returns the serializer's error.
+    pub fn serialize<S: Serializer>(id: &Option<ObjectId>, s: S) -> Result<S::Ok, S::Error> {
+        let bytes: Option<[u8; 20]> = match id {
+            None => None,
+            Some(id) => Some(
+                id.as_slice()
+                    .try_into()
+                    .map_err(serde::ser::Error::custom)?,
+            ),
+        };
+        bytes.serialize(s)
+    }
+
+    /// Reads an optional id.
+    ///
+    /// # Errors
+    /// Returns the deserializer's error.
+    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<ObjectId>, D::Error> {
+        Ok(Option::<[u8; 20]>::deserialize(d)?.map(ObjectId::from))
+    }
+}

@@ -1,0 +1,125 @@
+//! Facts about the default branch, replicated as internal refs among a volume's other refs.
+//!
+//! Invariant: every marker has a fixed name and points to a commit. A node that does not know a
+//! marker therefore merges and forwards the marker like a branch. Git clients never see markers.
+
+use crate::base::id::Oid;
+use crate::base::ref_name::{self, BRANCHES};
+use crate::model::record::change::RecordChange;
+use crate::model::record::git_commit;
+use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::refs::{RefValue, VolumeRefs};
+use crate::model::record::{RecordResult, git_tree};
+use crate::storage::git::objects::ObjectStore;
+
+/// The default branch of a volume that has no [`DEFAULT`] marker.
+pub const MAIN: &str = "refs/heads/main";
+/// A note with the full name of the default branch. The note's parent is the branch's first value.
+pub const DEFAULT: &str = "refs/cellfs/default";
+/// The commit last pushed to the default branch.
+pub const PUSHED: &str = "refs/cellfs/pushed";
+/// The records of [`PUSHED`] alone, if the push was merged with folder writes.
+pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
+/// A note that lists commits which forced pushes took off the default branch, newest first.
+pub const REPLACED: &str = "refs/cellfs/replaced";
+/// Notes that say where the history is cut; see [`crate::model::record::gaps`].
+pub const CUT: &str = "refs/cellfs/cut";
+/// One note for each purge; see [`crate::model::record::gaps`].
+pub const PURGES: &str = "refs/cellfs/purges";
+/// Notes of the versions that purges did not list; see [`crate::model::record::gaps::findings`].
+pub const PURGE_FINDINGS: &str = "refs/cellfs/purge-findings";
+
+/// One node's choice of the default branch.
+#[derive(Debug)]
+pub struct DefaultChoice {
+    /// The full name of the branch.
+    pub name: String,
+    /// The value of the branch when the node chose the branch.
+    pub value: Option<RefValue>,
+}
+
+/// Stores a text as the message of a commit without files.
+///
+/// # Errors
+/// If the store fails.
+pub fn put_note(objs: &dyn ObjectStore, text: &str, parent: Option<Oid>) -> RecordResult<Oid> {
+    // The parent's time keeps the walk that finds missing objects for a peer short.
+    let below = parent.map(|id| git_commit::read(objs, &id)).transpose()?;
+    let author = identity(NAME, EMAIL, below.map_or(0, |commit| commit.seconds()));
+    let note = GitCommit {
+        tree: git_tree::put(objs, Vec::new())?,
+        parents: parent.into_iter().collect(),
+        committer: author.clone(),
+        author,
+        extra: Vec::new(),
+        message: text.as_bytes().to_vec(),
+    };
+    note.put(objs)
+}
+
+impl VolumeRefs {
+    /// Returns the concurrent values of a ref, latest first.
+    #[must_use]
+    pub fn values(&self, name: &str) -> &[RefValue] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the change that replaces all values of a ref.
+    #[must_use]
+    pub fn replace_all(&self, name: &str, to: Option<Oid>) -> RecordChange {
+        let base = self.values(name).iter().map(|v| v.stamp.dot()).collect();
+        RecordChange::Ref {
+            name: name.to_owned(),
+            base,
+            to,
+        }
+    }
+
+    /// Lists the concurrent choices of the default branch, earliest first.
+    ///
+    /// # Errors
+    /// If a note cannot be read.
+    pub fn default_choices(&self, objs: &dyn ObjectStore) -> RecordResult<Vec<DefaultChoice>> {
+        let mut choices = Vec::new();
+        for marker in self.values(DEFAULT).iter().rev() {
+            let note = git_commit::read(objs, &marker.to)?;
+            let name = String::from_utf8_lossy(&note.message).into_owned();
+            if name.starts_with(BRANCHES) && ref_name::check(&name).is_ok() {
+                let value = note
+                    .parents
+                    .first()
+                    .map(|to| RefValue { to: *to, ..*marker });
+                choices.push(DefaultChoice { name, value });
+            }
+        }
+        Ok(choices)
+    }
+
+    /// Returns the full name of the default branch.
+    ///
+    /// The earliest choice wins, so a push to a node that has not yet received the volume does not
+    /// rename the branch.
+    ///
+    /// # Errors
+    /// If a note cannot be read.
+    pub fn default_branch(&self, objs: &dyn ObjectStore) -> RecordResult<String> {
+        let earliest = self.default_choices(objs)?.into_iter().next();
+        Ok(earliest.map_or_else(|| MAIN.to_owned(), |choice| choice.name))
+    }
+
+    /// Lists the commits in the [`REPLACED`] notes.
+    ///
+    /// # Errors
+    /// If a note cannot be read.
+    pub fn replaced_commits(&self, objs: &dyn ObjectStore) -> RecordResult<Vec<Oid>> {
+        let mut ids = Vec::new();
+        for marker in self.values(REPLACED) {
+            let text = git_commit::read(objs, &marker.to)?.message;
+            ids.extend(
+                text.split(|b| *b == b'\n')
+                    .filter_map(|hex| Oid::from_hex(hex).ok()),
+            );
+        }
+        Ok(ids)
+    }
+}

@@ -1,0 +1,349 @@
+//! The state of a volume at a commit: records, names and refs.
+//!
+//! Invariant: `names` holds the [`Record::name_entry`] of every visible file, and the names of a
+//! directory form a contiguous key range. The record commit contains the two tries, so any past
+//! state can be browsed without a local index.
+
+use std::sync::Mutex;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::model::{FileKind, Record, oid_bytes};
+use crate::model::record::refs;
+use crate::model::record::skip;
+use crate::model::record::trie;
+use crate::model::record::trie::key::{DIGITS, PARENT_DIGITS, TrieKey};
+use crate::model::record::trie::{TrieEntry, TrieNode};
+use crate::model::record::{RecordResult, RecordStore};
+
+/// An entry of the name trie, linking a directory and a name to a file.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+pub struct NameEntry {
+    /// The directory.
+    pub parent: FileId,
+    /// The entry name. Concurrently created files may share a name.
+    pub name: EntryName,
+    /// The file.
+    pub id: FileId,
+}
+
+impl TrieEntry for NameEntry {
+    type Id = Self;
+
+    fn id(&self) -> Self {
+        self.clone()
+    }
+
+    fn scan(data: &[u8]) -> Option<(Self, usize)> {
+        let (place, rest) = postcard::take_from_bytes(data).ok()?;
+        Some((place, data.len() - rest.len()))
+    }
+
+    fn with_decoded(id: &Self, _: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
+        f(id);
+        Ok(())
+    }
+
+    fn key(id: &Self) -> TrieKey {
+        TrieKey::of_name(id.parent, &id.name)
+    }
+
+    fn trie_key(&self) -> TrieKey {
+        TrieKey::of_name(self.parent, &self.name)
+    }
+
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>> {
+        &cache.names
+    }
+}
+
+impl TrieEntry for Record {
+    type Id = FileId;
+
+    fn id(&self) -> FileId {
+        self.id
+    }
+
+    fn scan(data: &[u8]) -> Option<(FileId, usize)> {
+        skip::record(data)
+    }
+
+    fn with_decoded(_: &FileId, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
+        f(&postcard::from_bytes(data)?);
+        Ok(())
+    }
+
+    fn key(id: &FileId) -> TrieKey {
+        TrieKey::of_id(*id)
+    }
+
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>> {
+        &cache.ids
+    }
+}
+
+impl Record {
+    /// Creates an empty record.
+    #[must_use]
+    pub fn new(id: FileId) -> Self {
+        Self {
+            id,
+            content: Vec::new(),
+            location: Vec::new(),
+            fields: crate::model::record::model::FileMetadata::default(),
+            derived: crate::model::record::model::DerivedParts::default(),
+        }
+    }
+
+    /// Returns the derived location if present, otherwise the latest asserted location.
+    #[must_use]
+    pub fn visible_location(&self) -> Option<&crate::model::record::model::FileLocation> {
+        self.derived
+            .location
+            .as_deref()
+            .or_else(|| self.location.first())
+    }
+
+    /// Returns the derived versions if present, otherwise the asserted versions.
+    #[must_use]
+    pub fn visible_versions(&self) -> &[crate::model::record::model::FileVersion] {
+        if self.derived.content.is_empty() {
+            &self.content
+        } else {
+            &self.derived.content
+        }
+    }
+
+    /// Returns the visible versions, followed by the asserted versions that are hidden.
+    pub fn all_versions(&self) -> impl Iterator<Item = &crate::model::record::model::FileVersion> {
+        let derived = &self.derived.content;
+        let is_derived = |blob| derived.iter().any(|version| version.blob == blob);
+        let hidden = self.content.iter().filter(move |it| !is_derived(it.blob));
+        derived.iter().chain(hidden)
+    }
+
+    /// Returns the file type of the latest version.
+    #[must_use]
+    pub fn kind(&self) -> Option<FileKind> {
+        self.visible_versions().first().map(|c| c.kind)
+    }
+
+    /// Returns the file's entry in the name trie, if the file has a visible location.
+    #[must_use]
+    pub fn name_entry(&self) -> Option<NameEntry> {
+        if self.id == FileId::ROOT || self.visible_versions().is_empty() {
+            return None;
+        }
+        self.visible_location().map(|l| NameEntry {
+            parent: l.parent,
+            name: l.name.clone(),
+            id: self.id,
+        })
+    }
+
+    /// For a hard link, returns the entry in the target's link list.
+    #[must_use]
+    pub fn link_entry(&self) -> Option<NameEntry> {
+        let target = self.kind()?.link_target()?;
+        self.name_entry()?;
+        Some(crate::model::record::draft::list_entry(
+            link_list(target),
+            self.id,
+        ))
+    }
+
+    /// Whether several versions survive.
+    #[must_use]
+    pub fn has_multiple_versions(&self) -> bool {
+        self.content.len() > 1
+    }
+
+    /// Returns whether the file is visible under any name.
+    #[must_use]
+    pub fn is_visible(&self) -> bool {
+        self.name_entry().is_some()
+            || (self.derived.links > 0 && !self.visible_versions().is_empty())
+    }
+
+    /// Returns whether the record has an asserted version or location. Otherwise only children or
+    /// hard links keep the file alive.
+    #[must_use]
+    pub fn is_asserted(&self) -> bool {
+        !self.content.is_empty() || !self.location.is_empty()
+    }
+}
+
+/// The root object ids of a volume's state. Cheap to copy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+pub struct RecordState {
+    /// Trie of the records by file id.
+    #[serde(with = "oid_bytes")]
+    pub ids: Oid,
+    /// Trie of the name entries by directory and name.
+    #[serde(with = "oid_bytes")]
+    pub names: Oid,
+    /// Blob of the refs.
+    #[serde(with = "oid_bytes")]
+    pub refs: Oid,
+}
+
+impl RecordState {
+    /// Stores and returns the state of an empty volume.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    pub fn empty(src: RecordStore<'_>) -> RecordResult<Self> {
+        Ok(Self {
+            ids: trie::empty::<Record>(src)?,
+            names: trie::empty::<NameEntry>(src)?,
+            refs: refs::put(src.objs, &refs::VolumeRefs::default())?,
+        })
+    }
+
+    /// Returns the record of a file.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn record(&self, src: RecordStore<'_>, id: FileId) -> RecordResult<Option<Record>> {
+        trie::get(src, self.ids, &id)
+    }
+
+    /// Returns the sorted ids of the files at `name` in `parent`.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn files_at(
+        &self,
+        src: RecordStore<'_>,
+        parent: FileId,
+        name: &EntryName,
+    ) -> RecordResult<Vec<FileId>> {
+        let mut out = Vec::new();
+        let key = TrieKey::of_name(parent, name);
+        trie::visit(src, self.names, &key, DIGITS, &mut |p: &NameEntry| {
+            if p.parent == parent && p.name == *name {
+                out.push(p.id);
+            }
+        })?;
+        Ok(out)
+    }
+
+    /// Returns the names and ids of a directory's children, in name hash order.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn children(
+        &self,
+        src: RecordStore<'_>,
+        parent: FileId,
+    ) -> RecordResult<Vec<(EntryName, FileId)>> {
+        let mut out = Vec::new();
+        let key = TrieKey::of_id(parent);
+        trie::visit(
+            src,
+            self.names,
+            &key,
+            PARENT_DIGITS,
+            &mut |p: &NameEntry| {
+                if p.parent == parent {
+                    out.push((p.name.clone(), p.id));
+                }
+            },
+        )?;
+        Ok(out)
+    }
+
+    /// Returns every name of a file: the primary name, then the hard links in id order.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn name_entries(
+        &self,
+        src: RecordStore<'_>,
+        record: &Record,
+    ) -> RecordResult<Vec<NameEntry>> {
+        let mut out: Vec<NameEntry> = record.name_entry().into_iter().collect();
+        if record.derived.links > 0 {
+            for link in read_list(src, self, link_list(record.id))? {
+                out.extend(self.record(src, link)?.and_then(|r| r.name_entry()));
+            }
+        }
+        Ok(out)
+    }
+
+    /// Returns every record in id order. Reads the whole trie; meant for checks and exports.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn records(&self, src: RecordStore<'_>) -> RecordResult<Vec<Record>> {
+        let mut out = Vec::new();
+        let key = TrieKey::of_id(FileId::ROOT);
+        trie::visit(src, self.ids, &key, 0, &mut |r: &Record| {
+            out.push(r.clone());
+        })?;
+        Ok(out)
+    }
+
+    /// Returns the branches and tags.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn refs(&self, src: RecordStore<'_>) -> RecordResult<refs::VolumeRefs> {
+        refs::get(src.objs, &self.refs)
+    }
+
+    /// Returns the targets of the branches and tags.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn ref_values(&self, src: RecordStore<'_>) -> RecordResult<Vec<Oid>> {
+        let refs = self.refs(src)?;
+        Ok(refs.0.values().flatten().map(|v| v.to).collect())
+    }
+}
+
+/// Pseudo-directory listing the directories displaced to break a cycle. Saves merges a scan of
+/// every directory.
+pub const DISPLACED: FileId = FileId {
+    branch: u64::MAX,
+    n: u64::MAX,
+};
+
+/// Pseudo-directory listing the files with several surviving versions. The merged content of such a
+/// file also depends on attributes and ancestors.
+pub const MULTI_VERSION: FileId = FileId {
+    branch: u64::MAX,
+    n: u64::MAX - 1,
+};
+
+/// Returns the id of the pseudo-directory listing the hard links to `file`.
+#[must_use]
+pub fn link_list(file: FileId) -> FileId {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(b"links\0");
+    hasher.update(&file.as_u128().to_be_bytes());
+    let mut halves = [[0; 8]; 2];
+    let mut bytes = hasher.finalize_xof();
+    halves.iter_mut().for_each(|h| bytes.fill(h));
+    let [branch, n] = halves.map(u64::from_be_bytes);
+    FileId { branch, n }
+}
+
+/// Returns the sorted ids in the pseudo-directory `list`.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn read_list(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    list: FileId,
+) -> RecordResult<Vec<FileId>> {
+    let placed = state.children(src, list)?;
+    let mut ids: Vec<FileId> = placed.into_iter().map(|(_, id)| id).collect();
+    ids.sort_unstable();
+    Ok(ids)
+}

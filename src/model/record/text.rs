@@ -1,0 +1,240 @@
+//! Merges the content of concurrent file versions (merge rule 10).
+//!
+//! Versions are folded in stamp order, using the driver selected by the merged tree's
+//! `.gitattributes`. The base of a step is the recursive merge of the latest common ancestor
+//! versions. If any step has no base or conflicts, the versions stay unmerged.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::base::id::{FileId, Oid};
+use crate::base::stamp::{Dot, Stamp};
+use crate::model::merge_drivers::MergeDriver;
+use crate::model::record::draft::StateDraft;
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::model::{FileKind, FileVersion, MergedText, Record};
+use crate::model::record::{RecordResult, commit};
+use crate::storage::git::objects::ObjectKind;
+
+/// Maximum number of versions visited in the search for a merge base.
+const STEPS_MAX: usize = 10_000;
+/// Maximum number of recursively computed bases per merge.
+const BASES_MAX: usize = 64;
+
+/// Caches a driver's merge results by version set.
+struct TextMergeMemo {
+    driver: MergeDriver,
+    results: HashMap<Vec<Dot>, Option<Oid>>,
+}
+
+impl StateDraft<'_> {
+    /// Updates the derived merged content of a file.
+    pub(crate) fn merge_text(&mut self, id: FileId) -> RecordResult<()> {
+        let Some(mut record) = self.record(id)? else {
+            return Ok(());
+        };
+        if !record.has_multiple_versions() {
+            return Ok(());
+        }
+        let was = record.derived.text.take();
+        let free = unmarked(&record);
+        let differ = free.windows(2).any(|w| match w {
+            [a, b] => a.blob != b.blob,
+            _ => false,
+        });
+        if differ {
+            let versions = free.iter().map(|c| c.stamp.dot()).collect();
+            let blob = self.merge_versions(&record, free)?;
+            record.derived.text = blob.map(|blob| Box::new(MergedText { blob, versions }));
+        }
+        if record.derived.text == was {
+            return Ok(());
+        }
+        self.set(id, Some(record))
+    }
+
+    /// Merges `versions` with the file's driver. Returns `None` on conflict.
+    fn merge_versions(
+        &mut self,
+        record: &Record,
+        versions: Vec<FileVersion>,
+    ) -> RecordResult<Option<Oid>> {
+        let driver = self.driver_of(record)?;
+        match &driver {
+            MergeDriver::Lww => return Ok(versions.first().map(|v| v.blob)),
+            MergeDriver::Binary => return Ok(None),
+            MergeDriver::Unknown(name) => {
+                tracing::warn!(driver = name, id = %record.id, "no such merge driver: all versions are kept");
+                return Ok(None);
+            }
+            _ => {}
+        }
+        let mut memo = TextMergeMemo {
+            driver,
+            results: HashMap::new(),
+        };
+        self.fold(record.id, versions, &mut memo)
+    }
+
+    /// Merges `versions` pairwise. The list must be sorted latest first.
+    fn fold(
+        &mut self,
+        id: FileId,
+        versions: Vec<FileVersion>,
+        memo: &mut TextMergeMemo,
+    ) -> RecordResult<Option<Oid>> {
+        if versions.iter().any(|v| v.kind != FileKind::File) {
+            return Ok(None);
+        }
+        let key: Vec<Dot> = versions.iter().map(|v| v.stamp.dot()).collect();
+        if let Some(known) = memo.results.get(&key) {
+            return Ok(*known);
+        }
+        // Peers can send an overly complex or cyclic history, so bound the recursion.
+        if memo.results.len() >= BASES_MAX {
+            return Ok(None);
+        }
+        memo.results.insert(key.clone(), None);
+        let merged = match self.fold_uncached(id, versions, memo)? {
+            None => self.earlier_result(id, &key)?,
+            merged => merged,
+        };
+        memo.results.insert(key, merged);
+        Ok(merged)
+    }
+
+    /// Returns the text that an input state or a cut point has for the same versions. A file thus
+    /// stays merged when a cut or a purge removes the base.
+    fn earlier_result(&self, id: FileId, versions: &[Dot]) -> RecordResult<Option<Oid>> {
+        let Some(gaps) = self.dots.gaps()? else {
+            return Ok(None);
+        };
+        let mut states = [&[self.base][..], &self.merged_states].concat();
+        for point in &gaps.points {
+            states.push(commit::state_of(self.src.objs, &point.commit)?);
+        }
+        for state in states {
+            if let Some(text) = state.record(self.src, id)?.and_then(|it| it.derived.text)
+                && text.versions == versions
+                && !gaps.objects.blobs.contains(&text.blob)
+            {
+                return Ok(Some(text.blob));
+            }
+        }
+        Ok(None)
+    }
+
+    fn fold_uncached(
+        &mut self,
+        id: FileId,
+        versions: Vec<FileVersion>,
+        memo: &mut TextMergeMemo,
+    ) -> RecordResult<Option<Oid>> {
+        let mut folded: Vec<FileVersion> = Vec::new();
+        let mut merged: Option<Oid> = None;
+        for next in versions.into_iter().rev() {
+            merged = match merged {
+                None => Some(next.blob),
+                Some(sum) => {
+                    let base = self.merge_bases(id, &folded, &next)?;
+                    if base.is_empty() {
+                        return Ok(None);
+                    }
+                    let Some(base) = self.fold(id, base, memo)? else {
+                        return Ok(None);
+                    };
+                    let Some(blob) = self.merge_bytes(&memo.driver, [sum, base, next.blob])? else {
+                        return Ok(None);
+                    };
+                    Some(blob)
+                }
+            };
+            folded.push(next);
+        }
+        Ok(merged)
+    }
+
+    /// Returns the latest common ancestors of `next` and any of `others`, latest first.
+    fn merge_bases(
+        &mut self,
+        id: FileId,
+        others: &[FileVersion],
+        next: &FileVersion,
+    ) -> RecordResult<Vec<FileVersion>> {
+        let mut todo: BTreeMap<Stamp, (FileVersion, MergeBaseFlags)> = BTreeMap::new();
+        for (content, mark) in others
+            .iter()
+            .map(|c| (c, FROM_OTHERS))
+            .chain([(next, FROM_NEXT)])
+        {
+            todo.entry(content.stamp)
+                .or_insert_with(|| (content.clone(), 0))
+                .1 |= mark;
+        }
+        let mut found = Vec::new();
+        for _ in 0..STEPS_MAX {
+            if todo.values().all(|(_, seen)| seen & BELOW_BASE != 0) {
+                return Ok(found);
+            }
+            // Stamp order respects causality, so descendants are popped before ancestors.
+            let Some((_, (content, mut seen))) = todo.pop_last() else {
+                return Ok(found);
+            };
+            if seen == FROM_OTHERS | FROM_NEXT {
+                found.push(content.clone());
+                seen |= BELOW_BASE;
+            }
+            for dot in &content.replaces {
+                if let Some(before) = self.version_at(id, *dot)? {
+                    todo.entry(before.stamp).or_insert((before, 0)).1 |= seen;
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    fn version_at(&mut self, id: FileId, dot: Dot) -> RecordResult<Option<FileVersion>> {
+        let stamp = Stamp {
+            branch: dot.branch,
+            seq: dot.seq,
+            ..Stamp::default()
+        };
+        let then = self.record_at(stamp, id)?;
+        Ok(then.and_then(|r| r.content.into_iter().find(|c| c.stamp.dot() == dot)))
+    }
+
+    fn merge_bytes(
+        &self,
+        driver: &MergeDriver,
+        [a, base, b]: [Oid; 3],
+    ) -> RecordResult<Option<Oid>> {
+        // The result must not depend on whether this node has erased the content yet.
+        let is_purged = |gaps: &HistoryGaps| {
+            [a, base, b]
+                .iter()
+                .any(|id| gaps.objects.blobs.contains(id))
+        };
+        if self.dots.gaps()?.is_some_and(is_purged) {
+            return Ok(None);
+        }
+        let objs = self.src.objs;
+        let get = |id| objs.get(&id, ObjectKind::Blob);
+        let Some(merged) = driver.merge(&get(a)?, &get(base)?, &get(b)?) else {
+            return Ok(None);
+        };
+        Ok(Some(objs.put(ObjectKind::Blob, merged)?))
+    }
+}
+
+type MergeBaseFlags = u8;
+const FROM_OTHERS: MergeBaseFlags = 1;
+const FROM_NEXT: MergeBaseFlags = 2;
+const BELOW_BASE: MergeBaseFlags = 4;
+
+/// Returns the versions not marked as conflict copies at the visible location. Returns every
+/// version for a file with only hard links.
+fn unmarked(record: &Record) -> Vec<FileVersion> {
+    let at = record.visible_location().map(|l| l.stamp.dot());
+    let is_free = |c: &&FileVersion| at.is_none_or(|at| !c.copy_at.contains(&at));
+    let shown = record.visible_versions();
+    shown.iter().filter(is_free).cloned().collect()
+}

@@ -1,0 +1,326 @@
+//! A radix trie stored as git objects. Shape and ids depend only on the entries.
+//!
+//! Invariant (canonical form): a subtree of at most [`limit::TRIE_LEAF_ENTRIES_MAX`] entries is a
+//! blob of sorted entries. A larger subtree is a git tree with a child per digit following the
+//! longest common key prefix, named by prefix and digit. Only entries with identical keys may share
+//! a larger leaf. Equal entry sets therefore have equal ids, and subtrees can be compared by id.
+
+mod diff;
+mod edit;
+pub mod key;
+mod leaf;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex};
+
+use serde::Serialize;
+
+pub use diff::{TrieDiffRow, differing, visit_differing};
+pub use edit::{TrieEdit, edit};
+pub use leaf::TrieLeaf;
+
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::Oid;
+use crate::base::limit;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::git_tree;
+use crate::model::record::git_tree::TreeEntry;
+use crate::model::record::{RecordError, RecordResult, RecordStore};
+use crate::storage::git::objects::ObjectKind;
+use key::{DIGITS, TrieKey};
+use leaf::TrieLeafItem;
+
+/// First byte of a leaf.
+const LEAF_VERSION: u8 = crate::base::format::TRIES;
+
+/// A value stored in a trie.
+pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
+    /// Uniquely identifies an entry, and orders entries with equal keys.
+    type Id: Ord + Clone + Send + Sync;
+
+    /// The entry's identity.
+    fn id(&self) -> Self::Id;
+
+    /// Returns the trie key for `id`.
+    fn key(id: &Self::Id) -> TrieKey;
+
+    /// Returns the id and length of the entry encoded at the start of `data`, or `None` if
+    /// malformed.
+    fn scan(data: &[u8]) -> Option<(Self::Id, usize)>;
+
+    /// Decodes an entry and calls `f` with the result.
+    ///
+    /// # Errors
+    /// Fails if `data` is malformed.
+    fn with_decoded(id: &Self::Id, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()>;
+
+    /// Returns the entry's trie key.
+    fn trie_key(&self) -> TrieKey {
+        Self::key(&self.id())
+    }
+
+    /// Selects the node cache for the entry type.
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>>;
+}
+
+/// A reference to a stored trie node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TrieLink {
+    pub(crate) id: Oid,
+    pub(crate) is_tree: bool,
+}
+
+/// A decoded node.
+#[derive(Clone, Debug)]
+pub enum TrieNode<T: TrieEntry> {
+    /// Entries, sorted by key and identity.
+    Leaf(Arc<TrieLeaf<T>>),
+    /// Children by digit.
+    Branch(Arc<TrieBranch>),
+}
+
+impl<T: TrieEntry> TrieNode<T> {
+    /// Estimates the memory use in bytes.
+    fn memory_size(&self) -> usize {
+        match self {
+            Self::Leaf(leaf) => leaf.memory_size(),
+            Self::Branch(b) => size_of::<TrieBranch>() + b.skip.len() + NODE_BYTES,
+        }
+    }
+}
+
+/// Cache overhead per node.
+const NODE_BYTES: usize = 128;
+
+/// A decoded inner node: the common key digits of the subtree, and a child per following digit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrieBranch {
+    pub(crate) skip: Vec<u8>,
+    pub(crate) children: [Option<TrieLink>; 8],
+}
+
+/// Stores the empty trie and returns the root id.
+///
+/// # Errors
+/// Fails if the store cannot be written.
+pub fn empty<T: TrieEntry>(src: RecordStore<'_>) -> RecordResult<Oid> {
+    put_leaf::<T>(src, &[]).map(|l| l.id)
+}
+
+/// Looks up an entry by id.
+///
+/// # Errors
+/// Fails if the trie cannot be read.
+pub fn get<T: TrieEntry>(src: RecordStore<'_>, root: Oid, id: &T::Id) -> RecordResult<Option<T>> {
+    let key = T::key(id);
+    let (mut node, mut depth) = (load_root::<T>(src, root)?, 0);
+    loop {
+        let b = match node {
+            TrieNode::Leaf(leaf) => return leaf.find(id),
+            TrieNode::Branch(b) => b,
+        };
+        let at = depth + b.skip.len();
+        let leads = (depth..).zip(&b.skip).all(|(i, d)| key.digit(i) == *d);
+        let child = b
+            .children
+            .get(usize::from(key.digit(at)))
+            .copied()
+            .flatten();
+        let Some(child) = child.filter(|_| leads) else {
+            return Ok(None);
+        };
+        node = load(src, child, at + 1)?;
+        depth = at + 1;
+    }
+}
+
+/// Calls `f`, in key order, for the entries matching the first `digits` digits of `prefix`. For a
+/// full-length prefix, `f` receives the whole leaf and must filter.
+///
+/// # Errors
+/// Fails if the trie cannot be read.
+pub fn visit<T: TrieEntry>(
+    src: RecordStore<'_>,
+    root: Oid,
+    prefix: &TrieKey,
+    digits: usize,
+    f: &mut dyn FnMut(&T),
+) -> RecordResult<()> {
+    // The root may be a blob or a tree. For deeper nodes the parent entry gives the kind.
+    match load_root(src, root)? {
+        TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
+        TrieNode::Branch(b) => visit_branch(src, &b, 0, prefix, digits, f)?,
+    }
+    Ok(())
+}
+
+fn visit_leaf<T: TrieEntry>(
+    leaf: &TrieLeaf<T>,
+    prefix: &TrieKey,
+    digits: usize,
+    f: &mut dyn FnMut(&T),
+) -> RecordResult<()> {
+    for (i, id) in leaf.ids().iter().enumerate() {
+        // For a full key the caller filters by id, avoiding the cost of computing keys.
+        if digits == 0 || digits >= DIGITS || T::key(id).common_digits(prefix, 0) >= digits {
+            leaf.with_entry(i, f)?;
+        }
+    }
+    Ok(())
+}
+
+fn visit_branch<T: TrieEntry>(
+    src: RecordStore<'_>,
+    b: &TrieBranch,
+    depth: usize,
+    prefix: &TrieKey,
+    digits: usize,
+    f: &mut dyn FnMut(&T),
+) -> RecordResult<()> {
+    for (i, d) in b.skip.iter().enumerate() {
+        if depth + i < digits && prefix.digit(depth + i) != *d {
+            return Ok(());
+        }
+    }
+    let at = depth + b.skip.len();
+    for (d, child) in b.children.iter().enumerate() {
+        let Some(child) = child else { continue };
+        if at < digits && usize::from(prefix.digit(at)) != d {
+            continue;
+        }
+        match load(src, *child, at + 1)? {
+            TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
+            TrieNode::Branch(b) => visit_branch(src, &b, at + 1, prefix, digits, f)?,
+        }
+    }
+    Ok(())
+}
+
+fn load_root<T: TrieEntry>(src: RecordStore<'_>, id: Oid) -> RecordResult<TrieNode<T>> {
+    if let Some(node) = cached(src, &id) {
+        return Ok(node);
+    }
+    let object = src.objs.find(&id)?.ok_or_else(|| missing(id))?;
+    let node = decode(id, object.kind == ObjectKind::Tree, object.data, 0)?;
+    cache_node(src, id, &node);
+    Ok(node)
+}
+
+pub(crate) fn load<T: TrieEntry>(
+    src: RecordStore<'_>,
+    link: TrieLink,
+    depth: usize,
+) -> RecordResult<TrieNode<T>> {
+    if let Some(node) = cached(src, &link.id) {
+        return Ok(node);
+    }
+    let kind = if link.is_tree {
+        ObjectKind::Tree
+    } else {
+        ObjectKind::Blob
+    };
+    let data = src.objs.get(&link.id, kind)?;
+    let node = decode(link.id, link.is_tree, data, depth)?;
+    cache_node(src, link.id, &node);
+    Ok(node)
+}
+
+fn missing(id: Oid) -> RecordError {
+    RecordError::Objects(crate::storage::git::objects::ObjectError::Missing(id))
+}
+
+fn cached<T: TrieEntry>(src: RecordStore<'_>, id: &Oid) -> Option<TrieNode<T>> {
+    T::node_cache(src.cache).lock().ok()?.get(id).cloned()
+}
+
+fn cache_node<T: TrieEntry>(src: RecordStore<'_>, id: Oid, node: &TrieNode<T>) {
+    if let Ok(mut nodes) = T::node_cache(src.cache).lock() {
+        nodes.put(id, node.clone(), node.memory_size());
+    }
+}
+
+fn decode<T: TrieEntry>(
+    id: Oid,
+    is_tree: bool,
+    data: Arc<Vec<u8>>,
+    depth: usize,
+) -> RecordResult<TrieNode<T>> {
+    if is_tree {
+        let branch = decode_branch(&data, depth)
+            .ok_or_else(|| RecordError::malformed(id, "a trie node", "invalid child entries"))?;
+        return Ok(TrieNode::Branch(Arc::new(branch)));
+    }
+    Ok(TrieNode::Leaf(Arc::new(TrieLeaf::parse(id, data)?)))
+}
+
+fn decode_branch(data: &[u8], depth: usize) -> Option<TrieBranch> {
+    let entries = git_tree::parse(data)?;
+    let mut branch = TrieBranch {
+        skip: Vec::new(),
+        children: [None; 8],
+    };
+    for (i, e) in entries.iter().enumerate() {
+        let (last, skip) = e.name.split_last()?;
+        if !e.name.iter().all(|b| matches!(b, b'0'..=b'7')) || depth + e.name.len() > DIGITS {
+            return None;
+        }
+        let skip: Vec<u8> = skip.iter().map(|b| b - b'0').collect();
+        if i == 0 {
+            branch.skip = skip;
+        } else if branch.skip != skip {
+            return None;
+        }
+        let slot = branch.children.get_mut(usize::from(last - b'0'))?;
+        let is_leaf = e.mode == git_tree::FILE;
+        if slot.is_some() || !(is_leaf || e.is_tree()) {
+            return None;
+        }
+        *slot = Some(TrieLink {
+            id: e.id,
+            is_tree: e.is_tree(),
+        });
+    }
+    (entries.len() >= 2).then_some(branch)
+}
+
+pub(crate) fn put_leaf<T: TrieEntry>(
+    src: RecordStore<'_>,
+    items: &[TrieLeafItem<T>],
+) -> RecordResult<TrieLink> {
+    let data = leaf::encode(items)?;
+    let id = src.objs.put(ObjectKind::Blob, data.clone())?;
+    cache_node(
+        src,
+        id,
+        &TrieNode::Leaf(Arc::new(TrieLeaf::<T>::parse(id, Arc::new(data))?)),
+    );
+    Ok(TrieLink { id, is_tree: false })
+}
+
+pub(crate) fn put_branch<T: TrieEntry>(
+    src: RecordStore<'_>,
+    branch: TrieBranch,
+) -> RecordResult<TrieLink> {
+    let mut entries = Vec::with_capacity(8);
+    for (d, child) in (b'0'..).zip(&branch.children) {
+        let Some(child) = child else { continue };
+        let mut name: Vec<u8> = branch.skip.iter().map(|s| s + b'0').collect();
+        name.push(d);
+        entries.push(TreeEntry {
+            mode: if child.is_tree {
+                git_tree::TREE
+            } else {
+                git_tree::FILE
+            },
+            name,
+            id: child.id,
+        });
+    }
+    let id = git_tree::put(src.objs, entries)?;
+    cache_node::<T>(src, id, &TrieNode::Branch(Arc::new(branch)));
+    Ok(TrieLink { id, is_tree: true })
+}
+
+/// Maximum number of entries per leaf.
+pub(crate) const LEAF_MAX: usize = limit::TRIE_LEAF_ENTRIES_MAX;

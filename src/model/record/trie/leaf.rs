@@ -1,0 +1,161 @@
+//! Lazily decoded trie leaves. A merge needs a few entries from thousands of leaves, so entries are
+//! compared and copied as bytes and decoded on demand.
+//!
+//! Invariant: parsing finds the id and byte range of every entry or rejects the leaf. Entry
+//! contents are validated only when decoded.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use crate::base::id::Oid;
+use crate::model::record::trie::key::TrieKey;
+use crate::model::record::trie::{LEAF_VERSION, TrieEntry};
+use crate::model::record::{RecordError, RecordResult};
+
+/// An encoded leaf with an index of the entries.
+pub struct TrieLeaf<T: TrieEntry> {
+    oid: Oid,
+    data: Arc<Vec<u8>>,
+    /// Entry ids in stored order.
+    ids: Vec<T::Id>,
+    /// Start offsets of the entries, followed by the end offset.
+    bounds: Vec<usize>,
+}
+
+impl<T: TrieEntry> std::fmt::Debug for TrieLeaf<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TrieLeaf")
+            .field("of", &self.oid)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<T: TrieEntry> TrieLeaf<T> {
+    /// Indexes the entries of a leaf blob.
+    pub(crate) fn parse(oid: Oid, data: Arc<Vec<u8>>) -> RecordResult<Self> {
+        let bad = |why: &str| RecordError::malformed(oid, "a trie leaf", why);
+        let (version, body) = data.split_first().ok_or_else(|| bad("it is empty"))?;
+        if *version != LEAF_VERSION {
+            return Err(bad("another version of cellfs wrote it, in another format"));
+        }
+        let (count, mut rest): (usize, _) =
+            postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
+        // A forged count must not cause a large allocation.
+        let capacity = count.min(rest.len());
+        let (mut ids, mut bounds) = (
+            Vec::with_capacity(capacity),
+            Vec::with_capacity(capacity + 1),
+        );
+        bounds.push(data.len() - rest.len());
+        for _ in 0..count {
+            let (id, len) = T::scan(rest).ok_or_else(|| bad("its entries do not parse"))?;
+            rest = rest
+                .get(len..)
+                .ok_or_else(|| bad("an entry is truncated"))?;
+            ids.push(id);
+            bounds.push(data.len() - rest.len());
+        }
+        if !rest.is_empty() {
+            return Err(bad("trailing bytes after the last entry"));
+        }
+        Ok(Self {
+            oid,
+            data,
+            ids,
+            bounds,
+        })
+    }
+
+    /// Returns the entry ids in stored order.
+    pub(crate) fn ids(&self) -> &[T::Id] {
+        &self.ids
+    }
+
+    /// Estimates the memory use in bytes.
+    pub(crate) fn memory_size(&self) -> usize {
+        let each = size_of::<T::Id>() + size_of::<usize>();
+        self.data.len() + self.ids.len() * each + size_of::<Self>() + super::NODE_BYTES
+    }
+
+    /// Returns the id of entry `i`. The index must be in range.
+    fn id(&self, i: usize) -> &T::Id {
+        &self.ids[i]
+    }
+
+    /// Returns the encoding of entry `i`.
+    pub(crate) fn bytes(&self, i: usize) -> &[u8] {
+        let from = self.bounds.get(i).copied().unwrap_or(usize::MAX);
+        let to = self.bounds.get(i + 1).copied().unwrap_or(usize::MAX);
+        self.data.get(from..to).unwrap_or_default()
+    }
+
+    /// Decodes entry `i` and calls `f` with the result.
+    pub(crate) fn with_entry(&self, i: usize, f: &mut dyn FnMut(&T)) -> RecordResult<()> {
+        let id = self.ids.get(i);
+        id.map_or(Ok(()), |id| T::with_decoded(id, self.bytes(i), f))
+            .map_err(|e| RecordError::malformed(self.oid, "a trie leaf", e.to_string()))
+    }
+
+    /// Decodes entry `i`.
+    pub(crate) fn entry(&self, i: usize) -> RecordResult<Option<T>> {
+        let mut found = None;
+        self.with_entry(i, &mut |e| found = Some(e.clone()))?;
+        Ok(found)
+    }
+
+    /// Looks up an entry by id.
+    pub(crate) fn find(&self, id: &T::Id) -> RecordResult<Option<T>> {
+        match self.ids.iter().rposition(|i| i == id) {
+            Some(i) => self.entry(i),
+            None => Ok(None),
+        }
+    }
+}
+
+/// An entry of a leaf under construction.
+#[derive(Clone)]
+pub(crate) enum TrieLeafItem<T: TrieEntry> {
+    /// An entry copied verbatim from an existing leaf.
+    Kept(Arc<TrieLeaf<T>>, usize),
+    /// A new entry.
+    New(T),
+}
+
+impl<T: TrieEntry> TrieLeafItem<T> {
+    /// Returns the entries of `leaf` as items.
+    pub(crate) fn all(leaf: &Arc<TrieLeaf<T>>) -> Vec<Self> {
+        let each = (0..leaf.ids.len()).map(|i| Self::Kept(Arc::clone(leaf), i));
+        each.collect()
+    }
+
+    pub(crate) fn trie_key(&self) -> TrieKey {
+        match self {
+            Self::Kept(leaf, i) => T::key(leaf.id(*i)),
+            Self::New(e) => e.trie_key(),
+        }
+    }
+
+    /// Compares the item's id with `id`.
+    pub(crate) fn cmp_id(&self, id: &T::Id) -> Ordering {
+        match self {
+            Self::Kept(leaf, i) => leaf.id(*i).cmp(id),
+            Self::New(e) => e.id().cmp(id),
+        }
+    }
+}
+
+/// Encodes `items` as a leaf.
+pub(crate) fn encode<T: TrieEntry>(items: &[TrieLeafItem<T>]) -> RecordResult<Vec<u8>> {
+    let mut data = vec![LEAF_VERSION];
+    data = postcard::to_extend(&items.len(), data).map_err(RecordError::Encode)?;
+    for item in items {
+        data = match item {
+            TrieLeafItem::Kept(leaf, i) => {
+                data.extend_from_slice(leaf.bytes(*i));
+                data
+            }
+            TrieLeafItem::New(e) => postcard::to_extend(e, data).map_err(RecordError::Encode)?,
+        };
+    }
+    Ok(data)
+}

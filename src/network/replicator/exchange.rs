@@ -1,0 +1,402 @@
+//! Builds fetch requests and responses, and verifies received objects. The callers own the streams.
+//!
+//! Invariant: received objects are accepted only if every head matches its signed announcement, and
+//! the head's closure is complete between the local and the received objects.
+
+use std::collections::HashSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{BranchId, Oid};
+use crate::model::record::cache::TrieCache;
+use crate::model::record::commit;
+use crate::model::record::commit::{RecordCommit, has_seen};
+use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::{RecordError, RecordStore};
+use crate::network::replicator::HeadAnnouncement;
+use crate::storage::git::closure::MissingObjects;
+use crate::storage::git::incoming;
+use crate::storage::git::incoming::IncomingError;
+use crate::storage::git::objects::{GappedStore, GitObject, ObjectError, ObjectStore};
+
+/// Why a response is rejected.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExchangeError {
+    /// The pack is malformed or leaves the closure incomplete.
+    #[error("{0}")]
+    Incoming(#[from] IncomingError),
+    /// A commit, or an object needed to decode the commit, is missing.
+    #[error("a head is missing: {0}")]
+    Commit(RecordError),
+    /// The targets of a head's branches and tags cannot be read.
+    #[error("the refs of a head: {0}")]
+    Refs(RecordError),
+    /// The peer offered a head that was not requested.
+    #[error("the peer offered a head that was not requested")]
+    Unrequested,
+}
+
+/// The result of checking commits against announcements.
+#[derive(Debug, Default)]
+pub struct VerifiedHeads {
+    /// The commits matching the announcements.
+    pub valid: Vec<Oid>,
+    /// The roots of the required closure: the valid commits and the targets of their branches and
+    /// tags. Tags are not reachable through commit parents.
+    pub roots: Vec<Oid>,
+    /// Announcements contradicted by the commit. The author is at fault, not the serving peer.
+    pub refuted: Vec<HeadAnnouncement>,
+}
+
+/// Checks the announced commits against the signed author, branch and sequence number.
+///
+/// # Errors
+/// Fails if a commit, or an object needed to decode the commit, is missing.
+pub fn verify_heads(
+    objs: &dyn ObjectStore,
+    cache: &TrieCache,
+    heads: &[&HeadAnnouncement],
+) -> Result<VerifiedHeads, ExchangeError> {
+    let mut out = VerifiedHeads::default();
+    for head in heads {
+        let c = match commit::decode(objs, &head.id) {
+            Ok(c) => c,
+            Err(e @ RecordError::Objects(ObjectError::Missing(_) | ObjectError::Store { .. })) => {
+                return Err(ExchangeError::Commit(e));
+            }
+            Err(_) => {
+                out.refuted.push((*head).clone());
+                continue;
+            }
+        };
+        let same = c.head.node == head.node
+            && c.head.stamp.branch == head.branch
+            && c.head.stamp.seq == head.seq;
+        if !same {
+            out.refuted.push((*head).clone());
+            continue;
+        }
+        out.roots.extend(ref_values(objs, cache, &c)?);
+        out.roots.push(head.id);
+        out.valid.push(head.id);
+    }
+    Ok(out)
+}
+
+fn ref_values(
+    objs: &dyn ObjectStore,
+    cache: &TrieCache,
+    c: &RecordCommit,
+) -> Result<Vec<Oid>, ExchangeError> {
+    let values = c.state.ref_values(RecordStore::new(objs, cache));
+    values.map_err(ExchangeError::Refs)
+}
+
+/// Verifies that a small pack and `held` together complete the closure of `heads`. Returns the
+/// pack's objects and the result per head.
+///
+/// # Errors
+/// See [`ExchangeError`].
+pub fn verify_pack(
+    pack: &[u8],
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
+    heads: &[&HeadAnnouncement],
+) -> Result<(Vec<(Oid, GitObject)>, VerifiedHeads), ExchangeError> {
+    let received = incoming::parse(pack)?;
+    let checked = verify_heads(&received.layered_over(held), cache, heads)?;
+    let objects = received.verified(held, &checked.roots)?;
+    Ok((objects, checked))
+}
+
+/// Returns the announcements of the heads offered by a peer, and whether any offered head is
+/// missing locally.
+///
+/// # Errors
+/// Fails if the peer offers an unrequested head.
+pub fn match_offered_heads<'a>(
+    held: &dyn ObjectStore,
+    offered: &[Oid],
+    want: &'a [HeadAnnouncement],
+) -> Result<(Vec<&'a HeadAnnouncement>, bool), ExchangeError> {
+    if !offered.iter().all(|i| want.iter().any(|w| w.id == *i)) {
+        return Err(ExchangeError::Unrequested);
+    }
+    let heads = want.iter().filter(|w| offered.contains(&w.id));
+    let missing = offered.iter().any(|id| !held.has(id).unwrap_or(false));
+    Ok((heads.collect(), missing))
+}
+
+/// Maximum number of branches per request. Omitting branches only makes the response larger.
+const SEEN_MAX: usize = 32 << 10;
+
+/// The commits already held by the requester.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HaveSet {
+    /// The requester's heads.
+    pub heads: Vec<[u8; 20]>,
+    /// The requester's latest sequence number per branch, sorted by branch. After a partition the
+    /// server knows none of the requester's heads, and finds the common history through the
+    /// sequence numbers.
+    pub seen: Vec<(BranchId, u64)>,
+}
+
+impl HaveSet {
+    /// Describes a node with the given heads and per-branch sequence numbers.
+    #[must_use]
+    pub fn new(heads: impl IntoIterator<Item = Oid>, mut seen: Vec<(BranchId, u64)>) -> Self {
+        seen.truncate(SEEN_MAX);
+        Self {
+            heads: heads.into_iter().map(|h| oid_to_bytes(&h)).collect(),
+            seen,
+        }
+    }
+
+    /// Returns a copy with only the heads, or `None` if `seen` is already empty. The fallback for
+    /// when two commits share a dot, or a head overstates its history.
+    #[must_use]
+    pub fn without_seen(&self) -> Option<Self> {
+        let heads = || self.heads.clone();
+        (!self.seen.is_empty()).then(|| Self {
+            heads: heads(),
+            seen: Vec::new(),
+        })
+    }
+}
+
+/// Returns the wire form of an object id.
+#[must_use]
+pub fn oid_to_bytes(id: &Oid) -> [u8; 20] {
+    <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20])
+}
+
+/// Returns the commits where the history of `want` reaches the commits in `seen`. The requester
+/// may have removed the commits before a cut, so those do not count.
+fn common_ancestors(
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    seen: &[(BranchId, u64)],
+    gaps: &HistoryGaps,
+) -> Vec<Oid> {
+    let held = &GappedStore {
+        objs: held,
+        gaps: &gaps.objects,
+    };
+    let mut out = Vec::new();
+    if seen.is_empty() {
+        return out;
+    }
+    let mut visited: HashSet<Oid> = want.iter().copied().collect();
+    let mut todo: Vec<Oid> = want.to_vec();
+    while let Some(id) = todo.pop() {
+        let Ok(c) = commit::decode(held, &id) else {
+            continue;
+        };
+        // The requester lacks a wanted commit, regardless of the commit's dot.
+        if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
+            out.extend(gaps.stand_in(c.head.stamp.dot()).is_none().then_some(id));
+        } else {
+            todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
+        }
+    }
+    out
+}
+
+/// Returns the ids in `want` that are stored locally.
+#[must_use]
+pub fn filter_present(held: &dyn ObjectStore, want: &[Oid]) -> Vec<Oid> {
+    let here = |id: &&Oid| held.has(id).unwrap_or(false);
+    want.iter().filter(here).copied().collect()
+}
+
+/// Writes a pack of the closure of `want`, minus the objects covered by `have`. Every wanted commit
+/// must be local. Returns the object count, close to the minimum even for diverged histories.
+///
+/// # Errors
+/// Fails on errors of the store or the writer.
+pub fn send_missing(
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
+    want: &[Oid],
+    have: &HaveSet,
+    to: &mut dyn std::io::Write,
+) -> Result<u32, IncomingError> {
+    let objects = list_missing(held, cache, want, have, &|_| false)?;
+    incoming::send_listed(held, &objects.ids, to)
+}
+
+/// Lists the objects that [`send_missing`] sends, without the blobs for which `is_withheld` returns
+/// true.
+///
+/// # Errors
+/// Fails on errors of the store.
+pub fn list_missing(
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
+    want: &[Oid],
+    have: &HaveSet,
+    is_withheld: &dyn Fn(&Oid) -> bool,
+) -> Result<MissingObjects, IncomingError> {
+    let with_refs = |ids: &[Oid]| -> Vec<Oid> {
+        let here = filter_present(held, ids);
+        let values = here.iter().flat_map(|id| {
+            let c = commit::decode(held, id).map_err(ExchangeError::Commit);
+            let values = c.and_then(|c| ref_values(held, cache, &c));
+            values.unwrap_or_default()
+        });
+        let values: Vec<Oid> = values.collect();
+        ids.iter().copied().chain(values).collect()
+    };
+    let mut bases: Vec<Oid> = have.heads.iter().map(|h| Oid::from(*h)).collect();
+    let states = want
+        .iter()
+        .chain(&bases)
+        .filter_map(|id| commit::state_of(held, id).ok());
+    let gaps = HistoryGaps::read(held, states.map(|state| state.refs)).unwrap_or_default();
+    bases.extend(common_ancestors(held, want, &have.seen, &gaps));
+    let (want, bases) = (with_refs(want), with_refs(&bases));
+    incoming::list_to_send(held, &want, &bases, &gaps.objects, is_withheld)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{BranchId, NodeId};
+    use crate::base::stamp::Stamp;
+    use crate::model::record::state::RecordState;
+    use crate::model::record::{git_commit, git_tree};
+    use crate::storage::git::objects::{MemoryStore, ObjectKind, id_of};
+    use crate::storage::git::{closure, pack};
+
+    #[test]
+    fn head_must_match_its_announcement() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let stamp = Stamp {
+            branch: BranchId(1),
+            seq: 1,
+            ..Stamp::default()
+        };
+        let head = commit::RecordHeader {
+            stamp,
+            node: NodeId([1; 32]),
+            content: None,
+            files_created: 0,
+            seen: vec![(BranchId(1), 1)],
+            unrecorded: Vec::new(),
+            frontier: 0,
+        };
+        let new = commit::NewRecordCommit {
+            head,
+            state: RecordState::empty(RecordStore::new(&objs, &cache)).unwrap(),
+            frontier: Vec::new(),
+            tips: Vec::new(),
+        };
+        let id = commit::encode(&objs, new).unwrap();
+        let good = HeadAnnouncement {
+            volume: "cell".parse().unwrap(),
+            node: NodeId([1; 32]),
+            branch: BranchId(1),
+            seq: 1,
+            id,
+            signature: Vec::new(),
+        };
+        let by_another = HeadAnnouncement {
+            node: NodeId([2; 32]),
+            ..good.clone()
+        };
+        let of_another_branch = HeadAnnouncement {
+            branch: BranchId(2),
+            ..good.clone()
+        };
+        let later = HeadAnnouncement {
+            seq: 2,
+            ..good.clone()
+        };
+        let no_commit = HeadAnnouncement {
+            id: objs.put(ObjectKind::Blob, b"x".to_vec()).unwrap(),
+            ..good.clone()
+        };
+        for lie in [by_another, of_another_branch, later, no_commit] {
+            let checked = verify_heads(&objs, &cache, &[&lie, &good]).unwrap();
+            assert_eq!(checked.refuted, [lie]);
+            assert_eq!((checked.valid, checked.roots), (vec![id], vec![id]));
+        }
+        let missing = HeadAnnouncement {
+            id: id_of(ObjectKind::Blob, b"not here"),
+            ..good.clone()
+        };
+        let checked = verify_heads(&objs, &cache, &[&good, &missing]);
+        assert!(matches!(checked, Err(ExchangeError::Commit(_))));
+    }
+
+    #[test]
+    fn incomplete_pack_is_rejected() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
+        let stamp = Stamp {
+            branch: BranchId(1),
+            seq: 1,
+            ..Stamp::default()
+        };
+        let blob = objs.put(ObjectKind::Blob, b"bytes".to_vec()).unwrap();
+        let entry = git_tree::TreeEntry {
+            mode: git_tree::FILE,
+            name: b"file".to_vec(),
+            id: blob,
+        };
+        let tree = git_tree::put(&objs, vec![entry]).unwrap();
+        let who = git_commit::identity("a", "a@b", 0);
+        let content = git_commit::GitCommit {
+            tree,
+            parents: Vec::new(),
+            author: who.clone(),
+            committer: who,
+            extra: Vec::new(),
+            message: b"m\n".to_vec(),
+        };
+        let head = commit::RecordHeader {
+            stamp,
+            node: NodeId([1; 32]),
+            content: Some(content.put(&objs).unwrap()),
+            files_created: 0,
+            seen: vec![(BranchId(1), 1)],
+            unrecorded: Vec::new(),
+            frontier: 0,
+        };
+        let new = commit::NewRecordCommit {
+            head,
+            state: RecordState::empty(src).unwrap(),
+            frontier: Vec::new(),
+            tips: Vec::new(),
+        };
+        let id = commit::encode(&objs, new).unwrap();
+        let notice = HeadAnnouncement {
+            volume: "cell".parse().unwrap(),
+            node: NodeId([1; 32]),
+            branch: BranchId(1),
+            seq: 1,
+            id,
+            signature: Vec::new(),
+        };
+        let ids = closure::missing(&objs, &[id], &[]).unwrap();
+        let object = |id: &Oid| (*id, objs.find(id).unwrap().unwrap());
+        let all: Vec<(Oid, GitObject)> = ids.iter().map(object).collect();
+        assert!(all.len() > 4, "{}", all.len());
+        let given = |left_out: Option<Oid>| {
+            let some: Vec<(Oid, GitObject)> = all
+                .iter()
+                .filter(|(id, _)| Some(*id) != left_out)
+                .cloned()
+                .collect();
+            let pack = pack::encode(&some).unwrap();
+            verify_pack(&pack, &MemoryStore::default(), &cache, &[&notice])
+        };
+        let (objects, checked) = given(None).unwrap();
+        assert_eq!((objects.len(), checked.valid), (all.len(), vec![id]));
+        for (left_out, object) in &all {
+            let kind = object.kind;
+            assert!(given(Some(*left_out)).is_err(), "without a {kind:?}");
+        }
+    }
+}

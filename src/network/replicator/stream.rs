@@ -1,0 +1,293 @@
+//! The stream of git objects between nodes: deltas, compressed, and resumable at any byte.
+//!
+//! A stream is a [`StreamHeader`] and then zstd frames. They contain one record for each object of
+//! the sender's [`SendPlan`]. The receiver keeps the records in a [`spool`], and after an interruption
+//! names the plan and the position at which to go on.
+//!
+//! Invariant: nothing in a spool is trusted. Objects are hashed when they enter the quarantine, and
+//! become visible only with their whole closure. Threads: any that may block.
+
+mod record;
+pub mod spool;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::io::{self, BufReader, Read, Write};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use self::record::DeltaBase;
+use self::spool::FetchSpool;
+use crate::base::compression::{self, CompressionEffort};
+use crate::base::id::Oid;
+use crate::storage::git::closure::{MissingObjects, find_similar};
+use crate::storage::git::incoming::{
+    IncomingError, PackProgress, QuarantineBuilder, QuarantinedPack,
+};
+use crate::storage::git::objects::{ObjectError, ObjectStore};
+use crate::storage::git::repo::BareRepo;
+
+/// A sender that finds only small deltas still sends something this often.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// What a delta is assumed to cost, besides the growth of its object.
+const DELTA_BYTES: u64 = 50;
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A place in the records of a plan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamPosition {
+    /// The number of whole records.
+    pub records: u32,
+    /// The bytes of the next record.
+    pub bytes: u64,
+}
+
+/// What a receiver has of an earlier stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumePoint {
+    plan: [u8; 16],
+    position: StreamPosition,
+    /// Of the bytes of the next record, which another release may encode differently.
+    checksum: u32,
+}
+
+/// The beginning of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamHeader {
+    /// Identifies the objects, their order and their bases.
+    pub plan: [u8; 16],
+    /// The number of objects.
+    pub count: u32,
+    /// Where the records that follow begin.
+    pub start: StreamPosition,
+    /// An estimate of their bytes.
+    pub bytes_left: u64,
+}
+
+impl StreamHeader {
+    /// Reads a header.
+    ///
+    /// # Errors
+    /// Fails if the connection does, or the header is malformed.
+    pub fn read(from: &mut impl Read) -> io::Result<Self> {
+        let mut bytes = [0; 1 + u8::MAX as usize];
+        from.read_exact(&mut bytes[..1])?;
+        let len = usize::from(bytes[0]);
+        from.read_exact(&mut bytes[..len])?;
+        postcard::from_bytes(&bytes[..len]).map_err(io::Error::other)
+    }
+
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        let bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
+        to.write_all(&[u8::try_from(bytes.len()).map_err(io::Error::other)?])?;
+        to.write_all(&bytes)
+    }
+}
+
+/// The objects to send, each with the base of its delta. Nodes with the same history make the same plan.
+#[derive(Debug)]
+pub struct SendPlan {
+    digest: [u8; 16],
+    objects: Vec<(Oid, Option<(DeltaBase, Oid)>)>,
+    /// An estimate of each record's length.
+    record_bytes: Vec<u64>,
+}
+
+impl SendPlan {
+    /// Chooses the bases. Without `uses_held_bases`, each base is in the stream too.
+    #[must_use]
+    pub fn new(repo: &BareRepo, missing: &MissingObjects, uses_held_bases: bool) -> Self {
+        let positions: HashMap<&Oid, u32> = missing.ids.iter().zip(0..).collect();
+        let (mut hasher, mut objects) = (blake3::Hasher::new(), Vec::new());
+        let similar = find_similar(repo, missing);
+        for (id, position) in missing.ids.iter().zip(0u32..) {
+            let base = similar.get(id).or_else(|| missing.predecessors.get(id));
+            let base = base.and_then(|base| {
+                let place = match positions.get(base) {
+                    Some(at) => (*at < position).then(|| DeltaBase::Earlier(position - at)),
+                    None => uses_held_bases.then_some(DeltaBase::Held(*base)),
+                };
+                place.map(|place| (place, *base))
+            });
+            hasher.update(id.as_slice());
+            hasher.update(base.as_ref().map_or(id, |it| &it.1).as_slice());
+            objects.push((*id, base));
+        }
+        let mut digest = [0; 16];
+        hasher.finalize_xof().fill(&mut digest);
+        let size = |id: &Oid| repo.size(id).unwrap_or(0);
+        let estimate = |(id, base): &(Oid, Option<(DeltaBase, Oid)>)| {
+            let whole = size(id);
+            base.map_or(whole, |(_, base)| {
+                whole.min(whole.saturating_sub(size(&base)) + DELTA_BYTES)
+            })
+        };
+        let record_bytes = objects.iter().map(estimate).collect();
+        Self {
+            digest,
+            objects,
+            record_bytes,
+        }
+    }
+
+    fn encode_record(
+        &self,
+        held: &dyn ObjectStore,
+        position: u32,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ObjectError> {
+        let Some((id, base)) = self.objects.get(position as usize) else {
+            return Ok(());
+        };
+        let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
+        // A base that cannot be read only costs bytes.
+        let base = base.filter(|_| record::may_be_delta(object.data.len()));
+        let base = base.and_then(|(place, id)| Some((place, held.find(&id).ok()??.data)));
+        record::encode(&object, base.as_ref().map(|it| (it.0, &it.1[..])), out);
+        Ok(())
+    }
+
+    /// Writes the stream, from `resume` on if that belongs to this plan. Asks `effort` before each frame.
+    /// Returns the number of objects in the plan.
+    ///
+    /// # Errors
+    /// Fails if the store or the writer does.
+    pub fn send(
+        &self,
+        held: &dyn ObjectStore,
+        resume: Option<ResumePoint>,
+        effort: &dyn Fn() -> CompressionEffort,
+        to: &mut dyn Write,
+    ) -> Result<u32, IncomingError> {
+        let count = u32::try_from(self.objects.len()).map_err(io::Error::other)?;
+        let resume = resume.filter(|it| it.plan == self.digest && it.position.records <= count);
+        let (mut start, mut pending) =
+            (resume.map(|it| it.position).unwrap_or_default(), Vec::new());
+        self.encode_record(held, start.records, &mut pending)?;
+        let known = usize::try_from(start.bytes)
+            .ok()
+            .and_then(|len| pending.get(..len));
+        match known.filter(|it| resume.is_some_and(|point| point.checksum == crc32fast::hash(it))) {
+            Some(known) => drop(pending.drain(..known.len())),
+            None => start.bytes = 0,
+        }
+        let (plan, rest) = (
+            self.digest,
+            self.record_bytes.iter().skip(start.records as usize),
+        );
+        let bytes_left = rest.sum::<u64>().saturating_sub(start.bytes);
+        StreamHeader {
+            plan,
+            count,
+            start,
+            bytes_left,
+        }
+        .write(to)?;
+        let (mut current, mut flushed) = (effort(), Instant::now());
+        for next in start.records + 1..=count {
+            if next == count
+                || pending.len() >= current.frame_bytes()
+                || flushed.elapsed() >= FLUSH_INTERVAL
+            {
+                let mut rest = &pending[..];
+                while !rest.is_empty() {
+                    // The last piece of a record is not worth a frame of its own.
+                    let len = current.frame_bytes();
+                    let (frame, behind) = rest.split_at(if rest.len() < 2 * len {
+                        rest.len()
+                    } else {
+                        len
+                    });
+                    to.write_all(&current.compress(frame)?)?;
+                    (rest, current) = (behind, effort());
+                }
+                to.flush()?;
+                pending.clear();
+                flushed = Instant::now();
+            }
+            self.encode_record(held, next, &mut pending)?;
+        }
+        Ok(count)
+    }
+}
+
+/// Why a stream did not arrive.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    /// The connection ended. The spool has all that arrived.
+    #[error("connection: {0}")]
+    Interrupted(io::Error),
+    /// The stream is invalid, or the disk failed. The spool is useless.
+    #[error("{0}")]
+    Invalid(#[from] IncomingError),
+}
+
+/// Receives the records that follow `header` into `spool`, and all objects of the plan into quarantine.
+///
+/// # Errors
+/// See [`StreamError`].
+pub fn receive(
+    repo: &BareRepo,
+    (header, from): (&StreamHeader, impl Read),
+    spool: &mut FetchSpool,
+    progress: &PackProgress,
+) -> Result<QuarantinedPack, StreamError> {
+    let disk = |error: io::Error| StreamError::Invalid(error.into());
+    progress.set_total(header.count);
+    progress.set_done(header.start.records);
+    progress.expect_bytes(header.bytes_left);
+    let begun_record = spool.continue_at(header).map_err(disk)?;
+    let from = BufReader::with_capacity(BUFFER_BYTES, from);
+    let mut arriving = spool.record(
+        compression::decompress_stream(from).map_err(disk)?,
+        progress,
+    );
+    let mut records = BufReader::with_capacity(BUFFER_BYTES, begun_record.chain(&mut arriving));
+    // Decoding all records again after each interruption could take longer than the link is up.
+    let outcome = match header.start == StreamPosition::default() {
+        true => quarantine(repo, header.count, &mut records, progress).map(Some),
+        false => (header.start.records..header.count)
+            .try_for_each(|_| record::skip(&mut records).inspect(|()| progress.count_object()))
+            .map(|()| None),
+    };
+    drop(records);
+    match (outcome, arriving.has_ended()) {
+        (Ok(Some(pack)), _) => Ok(pack),
+        (Ok(None), _) => {
+            let mut all = BufReader::with_capacity(BUFFER_BYTES, spool.read_all().map_err(disk)?);
+            Ok(quarantine(
+                repo,
+                header.count,
+                &mut all,
+                &PackProgress::default(),
+            )?)
+        }
+        (Err(IncomingError::Io(error)), true) => Err(StreamError::Interrupted(error)),
+        (Err(error), _) => Err(error.into()),
+    }
+}
+
+fn quarantine(
+    repo: &BareRepo,
+    count: u32,
+    records: &mut impl Read,
+    progress: &PackProgress,
+) -> Result<QuarantinedPack, IncomingError> {
+    let mut builder = QuarantineBuilder::new(repo, count)?;
+    for _ in 0..count {
+        let record = record::decode(records, |base| match base {
+            DeltaBase::Earlier(distance) => builder.earlier(distance),
+            DeltaBase::Held(id) => Ok(repo.find(&id)?.ok_or(ObjectError::Missing(id))?.data),
+        })?;
+        // A pack must contain the bases of its deltas.
+        let delta = match &record.base {
+            Some((DeltaBase::Earlier(distance), shared)) => Some((*distance, &shared[..])),
+            _ => None,
+        };
+        builder.add(record.kind, record.data, delta)?;
+        progress.count_object();
+    }
+    builder.finish()
+}

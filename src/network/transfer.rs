@@ -1,0 +1,406 @@
+//! Transfers large-file content between nodes: network, disk and clock for the chunk scheduler.
+//!
+//! A reader lacking chunks calls [`TransferService::fetch`] and blocks. [`TransferService::keep`]
+//! downloads whole files in the background. Chunks of retained files go into containers, and the
+//! remaining chunks into packs. A changed chunk arrives as a delta (`chunk::splice`) against chunks
+//! of the previous version. [`TransferService::serve`] answers members' requests.
+//!
+//! Invariants: only flushed chunks are advertised to peers. A chunk counts as present only after
+//! the store has hashed and accepted the chunk. Memory is bounded: downloads roughly by
+//! `IN_FLIGHT_BYTES_MAX`, uploads by `SERVED_MAX`, delta bases by `SPLICERS` and `WRITERS`, and
+//! manifests by `LOADED_CHUNKS_MAX`, unless a single file exceeds the limit.
+//!
+//! Tasks, on the node's runtime: the driver, and a task per chunk being downloaded or uploaded.
+//! Disk access runs on blocking threads, with at most `WRITERS` writing.
+
+mod delta_bases;
+mod download;
+mod driver;
+mod entry;
+pub mod scheduler;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use self::entry::DownloadEntry;
+use self::upload::UploadLimiter;
+pub use self::upload::{PRIORITY_BELOW_READERS, read_request};
+use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::interrupt;
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::network::peers::PeerNetwork;
+use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::network::transfer::scheduler::{ChunkFailure, DownloadId, DownloadPace};
+use crate::storage::chunk::ChunkId;
+use crate::storage::chunk::store::ChunkStore;
+use crate::storage::git::objects::ObjectStore;
+
+/// Capacity of the driver's queue. Senders block when the queue is full.
+const QUEUE_CAPACITY: usize = 1024;
+/// Maximum number of files queued for download. Further files are skipped until requested again.
+const KEEP_MAX: usize = 1 << 20;
+/// Maximum number of chunk entries in memory, for active files and previous versions together.
+const LOADED_CHUNKS_MAX: usize = 1 << 20;
+/// Maximum number of concurrent chunk writes.
+const WRITERS: usize = 4;
+/// Maximum number of chunks that are compressed or turned into deltas at once.
+const SPLICERS: usize = 2;
+/// Extra wait past a deadline, so the caller gets the driver's specific error instead of a timeout.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// The volumes' manifests and chunk stores, as needed by transfers.
+pub trait TransferStorage: Send + Sync + 'static {
+    /// Returns a volume's chunk store, if available.
+    fn chunks(&self, volume: &VolumeName) -> Option<Arc<ChunkStore>>;
+
+    /// Returns a volume's git object store, which holds the manifests.
+    fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>>;
+
+    /// Called when a file is complete and durable.
+    fn on_complete(&self, volume: &VolumeName, head: &Oid) {
+        let _counts_anyway = (volume, head);
+    }
+
+    /// Called when `new` has become a container. The container of `old` may be released if `new`
+    /// holds most of the content.
+    fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
+        let _all_stay = (volume, old, new);
+    }
+
+    /// Returns whether a file is only cached. Fetched chunks then go into a container, to be
+    /// evicted together.
+    fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
+        let _all_are_kept = (volume, head);
+        false
+    }
+}
+
+/// The content did not arrive in time, or no peer has the content.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot fetch chunks of a large file: {0}")]
+pub struct TransferError(pub String);
+
+/// Overall download progress.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DownloadStatus {
+    /// Number of files being downloaded.
+    pub files: u64,
+    /// Number of queued files.
+    pub waiting: u64,
+    /// Bytes received since the node started. A delta or compressed chunk counts with its transmitted size.
+    pub bytes_done: u64,
+    /// Bytes missing from the files being downloaded.
+    pub bytes_left: u64,
+    /// Recent download rate, in content bytes per second.
+    pub rate: u64,
+    /// Per peer: total bytes received, and recent bytes per second.
+    pub from: Vec<(NodeId, u64, u64)>,
+    /// Reasons for stalled downloads.
+    pub stuck: Vec<String>,
+    /// For how long and why no download has advanced, although a connected node has the content.
+    pub stall: Option<(Duration, &'static str)>,
+    /// Progress per active file.
+    pub downloads: Vec<FileDownloadStatus>,
+}
+
+/// Download progress of a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileDownloadStatus {
+    /// The file's volume.
+    pub volume: VolumeName,
+    /// The manifest head.
+    pub head: Oid,
+    /// Bytes missing when the download started.
+    pub total: u64,
+    /// Bytes still missing.
+    pub left: u64,
+    /// Recent rate in bytes per second.
+    pub rate: u64,
+    /// The reason, if the download is stalled.
+    pub stuck: Option<&'static str>,
+}
+
+impl DownloadStatus {
+    /// Estimates the remaining seconds at the current rate.
+    pub fn seconds_left(&self) -> Option<u64> {
+        (self.rate > 0 && self.bytes_left > 0).then(|| self.bytes_left.div_ceil(self.rate))
+    }
+}
+
+/// Why a whole file is downloaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DownloadPurpose {
+    /// The content is new or pinned, and comes at full speed.
+    NewContent,
+    /// An existing copy moves or heals, within the limits of [`TransferService::set_pace`].
+    Rebalance,
+    /// Like `Rebalance`, but the base is a later version, which keeps its container.
+    OldVersion,
+}
+
+/// Identifies a large file by volume and manifest head.
+type TransferKey = (VolumeName, Oid);
+
+/// A message to the driver task.
+#[derive(Debug)]
+enum TransferMessage {
+    Keep(VolumeName, Vec<(Oid, Option<Oid>)>, DownloadPurpose),
+    Pace(DownloadPace),
+    Unkeep(VolumeName, Vec<Oid>),
+    Fetch(RangeRequest),
+    Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
+    Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
+    /// A chunk request finished, with the number of bytes received or a failure.
+    ChunkDone(NodeId, DownloadId, u32, Result<u32, ChunkFailure>),
+    /// A chunk about to be requested is already stored locally.
+    ChunkAlreadyLocal(NodeId, DownloadId, u32),
+    /// A download finished. The flag is true if the file is complete and durable.
+    Finished(DownloadId, bool),
+    /// An attempt to turn a version into a container has ended.
+    Finalized,
+    Flushed(VolumeName, bool),
+}
+
+#[derive(Debug)]
+struct RangeRequest {
+    name: TransferKey,
+    range: Range<u64>,
+    silence_max: Duration,
+    /// Moves while the peers that were asked for the file send bytes.
+    deadline: Arc<Mutex<Instant>>,
+    reply: SyncSender<Result<(), TransferError>>,
+}
+
+/// A volume's chunks that are stored but not yet durable.
+#[derive(Debug, Default)]
+struct UnflushedChunks {
+    ids: HashSet<ChunkId>,
+    bytes: u64,
+    since: Option<Instant>,
+    /// The chunks covered by the running flush.
+    flushing: Option<HashSet<ChunkId>>,
+}
+
+/// State shared by the transfer tasks and threads.
+struct TransferContext {
+    storage: Arc<dyn TransferStorage>,
+    peers: OnceLock<Arc<PeerNetwork>>,
+    to_driver: mpsc::Sender<TransferMessage>,
+    unflushed: Mutex<BTreeMap<VolumeName, UnflushedChunks>>,
+    /// Peers that sent bytes since the last tick.
+    alive: Mutex<BTreeSet<NodeId>>,
+    /// The files of which no chunk may be stored. Read-locked while a chunk is written.
+    discarded: RwLock<HashSet<TransferKey>>,
+    /// Bytes of chunks received since the node started.
+    received_bytes: AtomicU64,
+    uploads: UploadLimiter,
+    writers: Semaphore,
+    splicers: Semaphore,
+    status: Mutex<DownloadStatus>,
+}
+
+impl std::fmt::Debug for TransferContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TransferContext").finish_non_exhaustive()
+    }
+}
+
+/// Handle for downloading and serving large-file content.
+#[derive(Debug, Clone)]
+pub struct TransferService {
+    shared: Arc<TransferContext>,
+}
+
+/// The receiving end of the driver's queue, for [`TransferService::run`].
+#[derive(Debug)]
+pub struct TransferInbox(mpsc::Receiver<TransferMessage>);
+
+impl TransferService {
+    /// Creates the service. No transfer starts before [`TransferService::run`].
+    pub fn new(storage: Arc<dyn TransferStorage>) -> (Self, TransferInbox) {
+        let (to_driver, from) = mpsc::channel(QUEUE_CAPACITY);
+        let shared = TransferContext {
+            storage,
+            peers: OnceLock::new(),
+            to_driver,
+            unflushed: Mutex::default(),
+            alive: Mutex::default(),
+            discarded: RwLock::default(),
+            received_bytes: AtomicU64::new(0),
+            uploads: UploadLimiter::default(),
+            writers: Semaphore::new(WRITERS),
+            splicers: Semaphore::new(SPLICERS),
+            status: Mutex::default(),
+        };
+        let shared = Arc::new(shared);
+        (Self { shared }, TransferInbox(from))
+    }
+
+    /// Runs the driver until `stop` is cancelled.
+    pub async fn run(
+        &self,
+        peers: Arc<PeerNetwork>,
+        inbox: TransferInbox,
+        stop: CancellationToken,
+    ) {
+        if self.shared.peers.set(peers).is_err() {
+            tracing::error!("transfers were started twice");
+            return;
+        }
+        tokio::select! {
+            () = driver::run(self.shared.clone(), inbox.0) => {}
+            () = stop.cancelled() => {}
+        }
+        // Flush, so the latest chunks need not be downloaded again.
+        let shared = self.shared.clone();
+        let work = tokio::task::spawn_blocking(move || {
+            let volumes: Vec<VolumeName> = lock(&shared.unflushed).keys().cloned().collect();
+            volumes.iter().all(|v| shared.flush(v))
+        });
+        if !matches!(work.await, Ok(true)) {
+            tracing::warn!("final flush failed; recent chunks may be downloaded again");
+        }
+    }
+
+    /// Blocks until `range` of the file with manifest `head` is in the chunk store, or until nothing
+    /// has arrived for `silence_max`. Must not be called on a runtime thread.
+    ///
+    /// # Errors
+    /// Fails if the content does not arrive, with the reason if known.
+    pub fn fetch(
+        &self,
+        volume: &VolumeName,
+        head: Oid,
+        range: Range<u64>,
+        silence_max: Duration,
+    ) -> Result<(), TransferError> {
+        self.shared.allow_storing(volume, [head].into_iter());
+        let deadline = Arc::new(Mutex::new(Instant::now() + silence_max));
+        let (reply, answer) = sync_channel(1);
+        let fetch = RangeRequest {
+            name: (volume.clone(), head),
+            range,
+            silence_max,
+            deadline: deadline.clone(),
+            reply,
+        };
+        let ending = || TransferError("the node is shutting down".to_owned());
+        let sent = self
+            .shared
+            .to_driver
+            .blocking_send(TransferMessage::Fetch(fetch));
+        sent.map_err(|_| ending())?;
+        let time_left = || (*lock(&deadline) + GRACE).saturating_duration_since(Instant::now());
+        loop {
+            match interrupt::recv_timeout(&answer, time_left()) {
+                Ok(answer) => return answer,
+                Err(RecvTimeoutError::Timeout)
+                    if !time_left().is_zero() && !interrupt::is_requested() => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    return Err(TransferError("the download timed out".to_owned()));
+                }
+                Err(RecvTimeoutError::Disconnected) => return Err(ending()),
+            }
+        }
+    }
+
+    /// Downloads whole files in the background. A head may be paired with the previous version,
+    /// whose local chunks serve as delta bases. Blocks while the driver's queue is full, so must
+    /// not be called on a runtime thread.
+    pub fn keep(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
+        self.keep_for(DownloadPurpose::NewContent, volume, heads);
+    }
+
+    /// Like [`Self::keep`], for any purpose.
+    pub fn keep_for(
+        &self,
+        purpose: DownloadPurpose,
+        volume: &VolumeName,
+        heads: Vec<(Oid, Option<Oid>)>,
+    ) {
+        self.shared
+            .allow_storing(volume, heads.iter().map(|it| it.0));
+        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, purpose));
+    }
+
+    /// Sets the limits of paced downloads. Must not be called on a runtime thread.
+    pub fn set_pace(&self, pace: DownloadPace) {
+        self.send_blocking(TransferMessage::Pace(pace));
+    }
+
+    fn send_blocking(&self, m: TransferMessage) {
+        if self.shared.to_driver.blocking_send(m).is_err() {
+            tracing::debug!("download request dropped during shutdown");
+        }
+    }
+
+    /// Stops the background download of the files. Downloaded chunks stay.
+    pub fn unkeep(&self, volume: &VolumeName, heads: Vec<Oid>) {
+        let m = TransferMessage::Unkeep(volume.clone(), heads);
+        if self.shared.to_driver.blocking_send(m).is_err() {
+            tracing::debug!("download cancellation dropped during shutdown");
+        }
+    }
+
+    /// Like [`Self::unkeep`], but once this returns, no chunk that is under way reaches the disk. That
+    /// holds until the file is requested again.
+    pub fn discard(&self, volume: &VolumeName, heads: Vec<Oid>) {
+        let names = heads.iter().map(|head| (volume.clone(), *head));
+        write_lock(&self.shared.discarded).extend(names);
+        self.unkeep(volume, heads);
+    }
+
+    /// Returns the current download progress.
+    pub fn status(&self) -> DownloadStatus {
+        lock(&self.shared.status).clone()
+    }
+}
+
+impl TransferContext {
+    fn allow_storing(&self, volume: &VolumeName, heads: impl Iterator<Item = Oid>) {
+        for name in heads.map(|head| (volume.clone(), head)) {
+            if read_lock(&self.discarded).contains(&name) {
+                write_lock(&self.discarded).remove(&name);
+            }
+        }
+    }
+
+    async fn send(&self, m: TransferMessage) {
+        if self.to_driver.send(m).await.is_err() {
+            tracing::debug!("transfer message dropped during shutdown");
+        }
+    }
+
+    /// Records a chunk about to be stored, so the chunk is not advertised before a flush.
+    fn mark_unflushed(&self, volume: &VolumeName, id: ChunkId, len: u32) {
+        let mut all = lock(&self.unflushed);
+        let u = all.entry(volume.clone()).or_default();
+        u.ids.insert(id);
+        u.bytes += u64::from(len);
+        u.since.get_or_insert_with(Instant::now);
+    }
+
+    /// Flushes a volume's chunk store and returns whether the flush succeeded. Blocking.
+    fn flush(&self, volume: &VolumeName) -> bool {
+        let Some(chunks) = self.storage.chunks(volume) else {
+            return false;
+        };
+        match chunks.flush() {
+            Ok(()) => true,
+            Err(e) => {
+                tracing::warn!(%volume, error = %e, "cannot flush downloaded chunks");
+                false
+            }
+        }
+    }
+}

@@ -1,0 +1,482 @@
+//! Requests chunks from members and stores the responses.
+//!
+//! Invariant: a fully received chunk is stored and reported to the driver even if the request was
+//! cancelled, so the chunk is never sent twice. A delta is applied to verified local chunks, and
+//! the result is hashed like any chunk. If a delta base has disappeared, the chunk is requested
+//! again in full.
+
+mod response;
+
+use std::fs::File as DiskFile;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use tokio::io::AsyncWriteExt;
+
+use self::response::{ReceivedChunk, read_response};
+use super::entry::DownloadEntry;
+use super::{TransferContext, TransferKey, TransferMessage};
+use crate::base::id::{NodeId, Oid};
+use crate::base::sha256::Sha256Hasher;
+use crate::base::sync::{lock, read_lock};
+use crate::base::timeouts;
+use crate::network::peers::RecvStream;
+use crate::network::peers::limit_silence;
+use crate::network::transfer::scheduler::chunk_set::ChunkAvailability;
+use crate::network::transfer::scheduler::wire::{
+    AvailabilityQuery, ChunkRequest, TransferRequest, availability_bytes_max, read_availability,
+};
+use crate::network::transfer::scheduler::{ChunkFailure, DownloadId, RequestClass};
+use crate::storage::chunk::store::{ChunkError, ChunkStore};
+use crate::storage::chunk::{ChunkRef, Sha256, splice};
+
+/// Buffer size for hashing a file.
+const HASHED_BYTES: usize = 1 << 20;
+
+/// The connection used for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChunkRoute {
+    /// The main QUIC connection to the member.
+    Link,
+    /// A bulk connection, if available.
+    Bulk { is_urgent: bool },
+}
+
+async fn send_request(
+    shared: &TransferContext,
+    peer: NodeId,
+    request: &TransferRequest,
+    route: ChunkRoute,
+) -> io::Result<RecvStream> {
+    let peers = shared
+        .peers
+        .get()
+        .ok_or_else(|| io::Error::other("no peers yet"))?;
+    let opened = match route {
+        ChunkRoute::Link => peers.request(peer).await,
+        ChunkRoute::Bulk { is_urgent } => peers.request_bulk(peer, is_urgent).await,
+    };
+    let (mut to, answer) = opened.map_err(io::Error::other)?;
+    to.write_all(&request.encode()).await?;
+    to.finish();
+    Ok(answer)
+}
+
+/// Asks a peer for its chunks of the files. The files must belong to the same volume.
+pub(super) async fn query_availability(
+    shared: Arc<TransferContext>,
+    peer: NodeId,
+    files: Vec<(DownloadId, Arc<DownloadEntry>)>,
+) {
+    let asked = limit_silence(
+        timeouts::CONTENT_QUERY,
+        receive_availability(&shared, peer, &files),
+    )
+    .await;
+    let availability = match asked {
+        Ok(Ok(availability)) => Some(availability),
+        Ok(Err(e)) => {
+            tracing::debug!(peer = %peer.short(), error = %e, "availability query failed");
+            None
+        }
+        Err(_) => None,
+    };
+    let files = files.into_iter().map(|(file, _)| file).collect();
+    shared
+        .send(TransferMessage::Held(peer, files, availability))
+        .await;
+}
+
+async fn receive_availability(
+    shared: &TransferContext,
+    peer: NodeId,
+    files: &[(DownloadId, Arc<DownloadEntry>)],
+) -> io::Result<Vec<ChunkAvailability>> {
+    let Some((_, first)) = files.first() else {
+        return Ok(Vec::new());
+    };
+    let raw = |id: &Oid| <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20]);
+    let ask = AvailabilityQuery {
+        volume: first.name.0.clone(),
+        heads: files.iter().map(|(_, e)| raw(&e.name.1)).collect(),
+    };
+    let mut answer = send_request(
+        shared,
+        peer,
+        &TransferRequest::Availability(ask),
+        ChunkRoute::Link,
+    )
+    .await?;
+    let counts = files
+        .iter()
+        .map(|(_, e)| u32::try_from(e.chunks.len()).unwrap_or(0));
+    let most = counts.clone().map(availability_bytes_max).sum();
+    let bytes = answer.read_all(most).await?;
+    let mut rest = bytes.as_slice();
+    let availability = counts.map(|n| read_availability(&mut rest, n));
+    let availability: Result<Vec<_>, _> = availability.collect();
+    availability.map_err(io::Error::other)
+}
+
+/// Why a received chunk was not stored.
+enum StoreChunkError {
+    Failed(ChunkFailure),
+    /// A delta base is no longer stored locally, or the stored beginning of the chunk may be wrong.
+    BaseMissing,
+}
+
+/// A request to a peer for a chunk of a file.
+#[derive(Clone)]
+struct ChunkDownload {
+    peer: NodeId,
+    file: DownloadId,
+    entry: Arc<DownloadEntry>,
+    index: u32,
+    chunk: ChunkRef,
+    class: RequestClass,
+}
+
+/// Downloads a chunk from a peer into the store.
+pub(super) async fn download_chunk(
+    shared: Arc<TransferContext>,
+    peer: NodeId,
+    (file, entry): (DownloadId, Arc<DownloadEntry>),
+    index: u32,
+    class: RequestClass,
+) {
+    let Some(piece) = entry.chunks.get(index as usize).copied() else {
+        return;
+    };
+    let chunks = shared.storage.chunks(&entry.name.0);
+    let is_here = |id: &_| chunks.as_ref().is_some_and(|c| c.has(id));
+    let bases = entry.delta_bases.select(&entry.byte_range(index), is_here);
+    let asked = ChunkDownload {
+        peer,
+        file,
+        entry,
+        index,
+        chunk: piece,
+        class,
+    };
+    // The chunk may have arrived meanwhile for a different file or version.
+    if is_here(&asked.chunk.id) && reuse_local_chunk(&shared, &asked).await {
+        let m = TransferMessage::ChunkAlreadyLocal(peer, file, index);
+        return shared.send(m).await;
+    }
+    match request_chunk(&shared, &asked, &bases).await {
+        // Store in a separate task, so cancelling the request cannot discard a received chunk.
+        Ok(received) => {
+            tokio::spawn(store_and_report(shared, asked, received));
+        }
+        Err(why) => report_result(&shared, &asked, Err(why)).await,
+    }
+}
+
+/// Copies a local chunk into the file's container if necessary. Returns whether the chunk is in
+/// place.
+async fn reuse_local_chunk(shared: &Arc<TransferContext>, of: &ChunkDownload) -> bool {
+    if !of.entry.in_container {
+        return true;
+    }
+    let Ok(_permit) = shared.writers.acquire().await else {
+        return false;
+    };
+    let (shared, of) = (shared.clone(), of.clone());
+    let work = tokio::task::spawn_blocking(move || {
+        let volume = &of.entry.name.0;
+        let chunks = shared.storage.chunks(volume)?;
+        shared.mark_unflushed(volume, of.chunk.id, of.chunk.len);
+        // On failure the chunk is downloaded normally, and the download reports the error.
+        chunks.fill_from_store(&of.entry.sha256, of.index).ok()
+    });
+    matches!(work.await, Ok(Some(true)))
+}
+
+async fn report_result(
+    shared: &TransferContext,
+    of: &ChunkDownload,
+    done: Result<u32, ChunkFailure>,
+) {
+    let m = TransferMessage::ChunkDone(of.peer, of.file, of.index, done);
+    shared.send(m).await;
+}
+
+async fn request_chunk(
+    shared: &Arc<TransferContext>,
+    of: &ChunkDownload,
+    bases: &[ChunkRef],
+) -> Result<ReceivedChunk, ChunkFailure> {
+    let can_resume = shared.peers.get().is_some_and(|it| it.can_resume(of.peer));
+    let is_urgent = of.class == RequestClass::Urgent;
+    let mut route = ChunkRoute::Bulk { is_urgent };
+    loop {
+        // An interrupted delta leaves an empty beginning, because only a plain chunk can go on.
+        let beginning = response::read_beginning(shared, of, can_resume).await;
+        let bases = if beginning.is_some() { &[] } else { bases };
+        let beginning = beginning.unwrap_or_default();
+        let mut request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id);
+        request.offset = u32::try_from(beginning.len()).ok().filter(|_| can_resume);
+        let request = TransferRequest::Chunk(request.with_bases(bases.iter().map(|p| p.id)));
+        let answer = send_request(shared, of.peer, &request, route).await;
+        let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
+        let received = match answer {
+            Ok(answer) => read_response(shared, of, (bases, beginning), answer).await,
+            Err(e) => Err(interrupted(of.peer, &e)),
+        };
+        // A broken bulk connection does not mean the member is down. Retry over the main
+        // connection.
+        if !(is_bulk && matches!(received, Err(ChunkFailure::Interrupted))) {
+            return received;
+        }
+        if let Some(peers) = shared.peers.get() {
+            peers.suspend_bulk_connections(of.peer);
+        }
+        // The time lost on TCP must not count as silence of the peer.
+        lock(&shared.alive).insert(of.peer);
+        route = ChunkRoute::Link;
+    }
+}
+
+fn interrupted(peer: NodeId, e: &io::Error) -> ChunkFailure {
+    tracing::debug!(peer = %peer.short(), error = %e, "chunk download interrupted");
+    ChunkFailure::Interrupted
+}
+
+async fn store_and_report(
+    shared: Arc<TransferContext>,
+    of: ChunkDownload,
+    received: ReceivedChunk,
+) {
+    let done = match store_received(&shared, &of, received).await {
+        Err(StoreChunkError::BaseMissing) => match request_chunk(&shared, &of, &[]).await {
+            Ok(received) => store_received(&shared, &of, received).await,
+            Err(why) => Err(StoreChunkError::Failed(why)),
+        },
+        done => done,
+    };
+    let done = done.map_err(|e| match e {
+        StoreChunkError::Failed(why) => why,
+        StoreChunkError::BaseMissing => ChunkFailure::Interrupted,
+    });
+    report_result(&shared, &of, done).await;
+}
+
+/// Stores a received chunk. Returns the number of bytes transmitted.
+async fn store_received(
+    shared: &Arc<TransferContext>,
+    of: &ChunkDownload,
+    received: ReceivedChunk,
+) -> Result<u32, StoreChunkError> {
+    let permit = shared.writers.acquire().await;
+    let _permit = permit.map_err(|_| StoreChunkError::Failed(ChunkFailure::Disk))?;
+    let (shared, of) = (shared.clone(), of.clone());
+    let work = tokio::task::spawn_blocking(move || {
+        let chunks = shared.storage.chunks(&of.entry.name.0);
+        let chunks = chunks.ok_or(StoreChunkError::Failed(ChunkFailure::Disk))?;
+        let is_resumed = matches!(&received, ReceivedChunk::Rest(it) if !it.beginning.is_empty());
+        let (bytes, received) = match received {
+            ReceivedChunk::Rest(rest) => {
+                let received = u32::try_from(rest.body.len()).unwrap_or(u32::MAX);
+                (rest.into_content(of.chunk.len), received)
+            }
+            ReceivedChunk::Spliced {
+                bases: like,
+                splice,
+            } => {
+                let made = apply_delta(&chunks, &like, &splice, of.chunk.len)?;
+                (made, u32::try_from(splice.len()).unwrap_or(u32::MAX))
+            }
+        };
+        let done = store(&shared, &chunks, &of.entry, of.index, &bytes);
+        if done != Err(ChunkFailure::Disk) {
+            chunks.partial.remove(&of.chunk.id);
+        }
+        match done {
+            // This peer need not have sent the wrong bytes.
+            Err(ChunkFailure::Corrupt) if is_resumed => Err(StoreChunkError::BaseMissing),
+            done => done.map_err(StoreChunkError::Failed).map(|()| received),
+        }
+    });
+    let done = work.await;
+    done.unwrap_or(Err(StoreChunkError::Failed(ChunkFailure::Disk)))
+}
+
+/// Reconstructs a chunk from a delta and local bases. Blocking.
+fn apply_delta(
+    chunks: &ChunkStore,
+    of: &[ChunkRef],
+    splice: &[u8],
+    len: u32,
+) -> Result<Vec<u8>, StoreChunkError> {
+    let mut like = Vec::new();
+    for p in of {
+        match chunks.read(&p.id) {
+            Ok(Some(bytes)) => like.extend_from_slice(&bytes),
+            Ok(None) => return Err(StoreChunkError::BaseMissing),
+            Err(e) => {
+                tracing::warn!(chunk = %p.id, error = %e, "cannot read a delta base");
+                return Err(StoreChunkError::BaseMissing);
+            }
+        }
+    }
+    splice::apply(&like, splice, len).map_err(|e| {
+        tracing::debug!(error = %e, "invalid delta");
+        StoreChunkError::Failed(ChunkFailure::Corrupt)
+    })
+}
+
+/// Writes a chunk to the file's container or to a pack. Blocking.
+fn store(
+    shared: &TransferContext,
+    chunks: &ChunkStore,
+    entry: &DownloadEntry,
+    index: u32,
+    bytes: &[u8],
+) -> Result<(), ChunkFailure> {
+    let volume = &entry.name.0;
+    let chunk = entry.chunks.get(index as usize).ok_or(ChunkFailure::Disk)?;
+    let discarded = read_lock(&shared.discarded);
+    if discarded.contains(&entry.name) {
+        return Err(ChunkFailure::Disk);
+    }
+    // Mark before writing, so the chunk is never advertised before being durable.
+    shared.mark_unflushed(volume, chunk.id, chunk.len);
+    let put = || chunks.put(&chunk.id, bytes).map(drop);
+    let fill = || chunks.fill(&entry.sha256, index, bytes);
+    let filled = match entry.in_container {
+        false => put(),
+        true => match fill() {
+            // The container was evicted meanwhile.
+            Err(ChunkError::NoSuchContainer(..)) => chunks
+                .create_container(entry.sha256, &entry.chunks)
+                .and_then(|owns_container| if owns_container { fill() } else { put() }),
+            filled => filled,
+        },
+    };
+    let done = match filled {
+        // Either the bytes are wrong, or a different file now holds the container's name. Storing
+        // to a pack tells the cases apart.
+        Err(ChunkError::Mismatch(_)) => put(),
+        done => done,
+    };
+    done.map_err(|e| match e {
+        ChunkError::Mismatch(_) => ChunkFailure::Corrupt,
+        e => {
+            tracing::warn!(%volume, error = %e, "cannot store a downloaded chunk");
+            ChunkFailure::Disk
+        }
+    })
+}
+
+/// Copies the remaining local chunks into the container and flushes. Returns whether the file is
+/// complete. If a different file holds the container's name, the chunks stay in packs. Blocking.
+pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
+    let Some(chunks) = shared.storage.chunks(&entry.name.0) else {
+        return false;
+    };
+    let done = match entry.defer_container {
+        true => Ok(()),
+        false => fill_container(&chunks, entry),
+    };
+    if let Err(e) = done {
+        tracing::warn!(volume = %entry.name.0, error = %e, "cannot complete a container");
+        return false;
+    }
+    let is_whole =
+        chunks.missing_chunks(&entry.chunks, 1).is_empty() && shared.flush(&entry.name.0);
+    if is_whole {
+        shared.storage.on_complete(&entry.name.0, &entry.name.1);
+    }
+    is_whole
+}
+
+fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {
+    if !claim_container(chunks, entry)? {
+        return Ok(());
+    }
+    let count = u32::try_from(entry.chunks.len()).unwrap_or(0);
+    for index in 0..count {
+        if !chunks.fill_from_store(&entry.sha256, index)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Turns a complete version into a container and releases the containers of superseded versions.
+/// Blocking.
+pub(super) fn finalize_version(shared: &TransferContext, name: &TransferKey, olds: &[Oid]) {
+    let (volume, head) = name;
+    let work = || {
+        let Some(chunks) = shared.storage.chunks(volume) else {
+            return Ok(());
+        };
+        let entry = match DownloadEntry::load(&*shared.storage, name, None) {
+            Ok((entry, missing)) if missing.is_empty() => entry,
+            // The version was evicted, or will be downloaded again.
+            _ => return Ok(()),
+        };
+        fill_container(&chunks, &entry)?;
+        chunks.flush()?;
+        for old in olds.iter().filter(|o| *o != head) {
+            shared.storage.on_superseded(volume, old, head);
+        }
+        // Reclaim the pack space of chunks now in the container.
+        chunks.reclaim().map(drop)
+    };
+    if let Err(e) = work() {
+        tracing::warn!(%volume, %head, error = %e, "cannot turn a version into a container");
+    }
+}
+
+/// Claims the container name for a complete file. An existing container with different chunks is
+/// replaced only if the container fails the SHA-256 check and `entry` passes.
+fn claim_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<bool, ChunkError> {
+    let sha256 = &entry.sha256;
+    if chunks.create_container(*sha256, &entry.chunks)? {
+        return Ok(true);
+    }
+    let (volume, head) = &entry.name;
+    let mut hash = Sha256Hasher::default();
+    for p in &entry.chunks {
+        let bytes = chunks.read(&p.id)?;
+        hash.update(bytes.ok_or(ChunkError::Missing(p.id))?);
+    }
+    if *sha256 != Sha256(hash.finish()) {
+        tracing::warn!(%volume, %head, "large file does not match the SHA-256 in its manifest");
+        return Ok(false);
+    }
+    if let Some((file, true)) = chunks.container(sha256)?
+        && matches_sha256(&file, sha256)
+    {
+        return Ok(false);
+    }
+    tracing::warn!(%volume, %head, "replacing a container that does not match its SHA-256");
+    match chunks.evict(sha256, &mut |_| true) {
+        Ok(_) | Err(ChunkError::NoSuchContainer(..)) => {}
+        Err(e) => return Err(e),
+    }
+    chunks.create_container(*sha256, &entry.chunks)
+}
+
+/// Returns whether a file hashes to `sha256`. An unreadable file does not match.
+fn matches_sha256(file: &DiskFile, sha256: &Sha256) -> bool {
+    let mut hash = Sha256Hasher::default();
+    let mut step = vec![0; HASHED_BYTES];
+    let mut at = 0;
+    loop {
+        match file.read_at(&mut step, at) {
+            Ok(0) => return *sha256 == Sha256(hash.finish()),
+            Ok(n) => {
+                hash.update(step.get(..n).unwrap_or_default());
+                at += n as u64;
+            }
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => {
+                tracing::warn!(error = %e, "a container cannot be read");
+                return false;
+            }
+        }
+    }
+}

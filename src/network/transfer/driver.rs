@@ -1,0 +1,705 @@
+//! The task driving [`ChunkScheduler`]: feeds in events and executes the outputs.
+
+mod stall;
+mod tick;
+
+use std::collections::hash_map::Entry as Entries;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+
+use super::entry::DownloadEntry;
+use super::{
+    DownloadPurpose, KEEP_MAX, LOADED_CHUNKS_MAX, RangeRequest, TransferContext, TransferError,
+    TransferKey, TransferMessage, download,
+};
+use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::sync::lock;
+use crate::network::transfer::scheduler::chunk_set::ChunkSet;
+use crate::network::transfer::scheduler::{
+    ChunkScheduler, DownloadId, FILES_MAX, READERS_MAX, ReaderId, SchedulerInput, SchedulerOutput,
+    StallReason,
+};
+
+const TICK: Duration = Duration::from_millis(50);
+/// Maximum number of concurrent background downloads. The rest of [`FILES_MAX`] is reserved for
+/// readers.
+const BACKGROUND_FILES_MAX: usize = 16;
+/// Downloaded chunks are flushed after this time or after `FLUSH_BYTES`, bounding the loss in a
+/// crash.
+const FLUSH_AFTER: Duration = Duration::from_millis(500);
+const FLUSH_BYTES: u64 = 16 << 20;
+/// How long a file without readers stays loaded.
+const IDLE_TIMEOUT_MS: u64 = 30_000;
+/// Delay before retrying a stalled file.
+const RETRY_DELAY_MS: u64 = 30_000;
+/// A new version becomes a container only after staying the latest version for this long. Otherwise
+/// every version of a frequently written file would be a full copy.
+const FINALIZE_DELAY_MS: u64 = if cfg!(test) { 1_000 } else { 20_000 };
+/// Maximum number of superseded versions tracked per file.
+const SUPERSEDED_MAX: usize = 4096;
+/// Initial read-ahead. Sequential reads double the window up to `AHEAD_BYTES_MAX`.
+const AHEAD_BYTES: u64 = 2 << 20;
+const AHEAD_BYTES_MAX: u64 = 32 << 20;
+/// Maximum number of messages handled between timer checks.
+const BATCH: usize = 64;
+
+/// A file registered with the scheduler.
+struct ActiveDownload {
+    entry: Arc<DownloadEntry>,
+    keep: bool,
+    is_finishing: bool,
+    idle_since: Option<u64>,
+    /// End offset of the last read. `ahead_to` is the end of the following read-ahead.
+    last_read_end: u64,
+    ahead_to: u64,
+    ahead: u64,
+}
+
+/// A blocked `fetch` call.
+struct BlockedFetch {
+    file: DownloadId,
+    readers: BTreeSet<ReaderId>,
+    fetch: RangeRequest,
+}
+
+struct TransferDriver {
+    shared: Arc<TransferContext>,
+    scheduler: ChunkScheduler,
+    started: Instant,
+    open: BTreeMap<DownloadId, ActiveDownload>,
+    files: HashMap<TransferKey, DownloadId>,
+    next: u64,
+    /// Requests waiting for a manifest to load.
+    loading: HashMap<TransferKey, Vec<RangeRequest>>,
+    queue: VecDeque<(u64, TransferKey)>,
+    /// Files to download completely, whether queued, loading or active, with the previous local
+    /// version.
+    wanted: HashMap<TransferKey, Option<Oid>>,
+    /// The wanted files whose download is paced.
+    paced: HashSet<TransferKey>,
+    /// Maps the latest version of a file to the superseded versions.
+    superseded: HashMap<TransferKey, Vec<Oid>>,
+    /// When complete latest versions are due to become containers.
+    finalize_at: BTreeMap<TransferKey, u64>,
+    is_finalizing: bool,
+    tasks: HashMap<(NodeId, DownloadId, u32), AbortHandle>,
+    waiting: HashMap<u64, BlockedFetch>,
+    readers: HashMap<ReaderId, u64>,
+    connected: BTreeSet<NodeId>,
+    stuck: BTreeMap<DownloadId, StallReason>,
+    stall: stall::StallClock,
+}
+
+/// Runs until the node stops.
+pub(super) async fn run(
+    shared: Arc<TransferContext>,
+    mut messages: mpsc::Receiver<TransferMessage>,
+) {
+    let mut seed = [0; 8];
+    if getrandom::fill(&mut seed).is_err() {
+        tracing::warn!("no randomness; chunks are chosen in a fixed order");
+    }
+    let mut driver = TransferDriver {
+        shared,
+        scheduler: ChunkScheduler::new(u64::from_le_bytes(seed)),
+        started: Instant::now(),
+        open: BTreeMap::new(),
+        files: HashMap::new(),
+        next: 1,
+        loading: HashMap::new(),
+        queue: VecDeque::new(),
+        wanted: HashMap::new(),
+        paced: HashSet::new(),
+        superseded: HashMap::new(),
+        finalize_at: BTreeMap::new(),
+        is_finalizing: false,
+        tasks: HashMap::new(),
+        waiting: HashMap::new(),
+        readers: HashMap::new(),
+        connected: BTreeSet::new(),
+        stuck: BTreeMap::new(),
+        stall: stall::StallClock::default(),
+    };
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut is_paused = false;
+    loop {
+        let mut batch = Vec::new();
+        tokio::select! {
+            biased;
+            _ = tick.tick(), if !is_paused => {
+                driver.tick();
+                is_paused = driver.is_idle();
+            }
+            n = messages.recv_many(&mut batch, BATCH) => {
+                if n == 0 {
+                    return;
+                }
+            }
+        }
+        if is_paused && !batch.is_empty() {
+            // The tick learns which peers have connected during the pause.
+            is_paused = false;
+            driver.tick();
+        }
+        for m in batch {
+            driver.handle_message(m);
+        }
+    }
+}
+
+impl Drop for TransferDriver {
+    fn drop(&mut self) {
+        for task in self.tasks.values() {
+            task.abort();
+        }
+    }
+}
+
+impl TransferDriver {
+    fn now(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.next += 1;
+        self.next
+    }
+
+    fn handle_message(&mut self, m: TransferMessage) {
+        match m {
+            TransferMessage::Pace(pace) => self.dispatch(SchedulerInput::Pace(pace)),
+            TransferMessage::Keep(volume, heads, purpose) => {
+                let is_paced = purpose != DownloadPurpose::NewContent;
+                for (head, previous) in heads {
+                    self.set_paced((volume.clone(), head), is_paced);
+                    self.keep_file((volume.clone(), head), previous, purpose);
+                }
+                self.start_queued();
+            }
+            TransferMessage::Unkeep(volume, heads) => {
+                for head in heads {
+                    self.unkeep((volume.clone(), head));
+                }
+            }
+            TransferMessage::Fetch(fetch) => self.fetch(fetch),
+            TransferMessage::Loaded(name, loaded) => self.on_loaded(name, loaded),
+            TransferMessage::Held(peer, files, availability) => match availability {
+                Some(availability) => {
+                    for (file, held) in files.into_iter().zip(availability) {
+                        self.dispatch(SchedulerInput::Availability { peer, file, held });
+                    }
+                }
+                None => self.dispatch(SchedulerInput::QueryFailed { peer, files }),
+            },
+            TransferMessage::ChunkDone(peer, file, chunk, done) => {
+                self.tasks.remove(&(peer, file, chunk));
+                self.dispatch(match done {
+                    Ok(bytes) => SchedulerInput::Received {
+                        peer,
+                        file,
+                        chunk,
+                        bytes,
+                    },
+                    Err(why) => SchedulerInput::Failed {
+                        peer,
+                        file,
+                        chunk,
+                        why,
+                    },
+                });
+            }
+            TransferMessage::ChunkAlreadyLocal(peer, file, chunk) => {
+                self.tasks.remove(&(peer, file, chunk));
+                self.dispatch(SchedulerInput::FoundLocally { file, chunk });
+            }
+            TransferMessage::Finished(file, ok) => self.on_finished(file, ok),
+            TransferMessage::Finalized => self.is_finalizing = false,
+            TransferMessage::Flushed(volume, ok) => self.on_flushed(&volume, ok),
+        }
+    }
+
+    fn dispatch(&mut self, input: SchedulerInput) {
+        let now = self.now();
+        if matches!(input, SchedulerInput::Received { .. }) {
+            self.stall.note_progress();
+        }
+        for output in self.scheduler.handle(input, now) {
+            self.execute(output);
+        }
+    }
+
+    fn execute(&mut self, output: SchedulerOutput) {
+        match output {
+            SchedulerOutput::QueryAvailability { peer, files } => {
+                self.query_availability(peer, &files);
+            }
+            SchedulerOutput::Request {
+                peer,
+                file,
+                chunk,
+                class,
+            } => {
+                let Some(open) = self.open.get(&file) else {
+                    return;
+                };
+                let of = (file, open.entry.clone());
+                let work = download::download_chunk(self.shared.clone(), peer, of, chunk, class);
+                let task = tokio::spawn(work).abort_handle();
+                if let Some(before) = self.tasks.insert((peer, file, chunk), task) {
+                    before.abort();
+                }
+            }
+            SchedulerOutput::Cancel { peer, file, chunk } => {
+                if let Some(task) = self.tasks.remove(&(peer, file, chunk)) {
+                    task.abort();
+                }
+            }
+            SchedulerOutput::Ready(reader) => self.on_reader_ready(reader),
+            SchedulerOutput::Done(file) => self.on_downloaded(file),
+            SchedulerOutput::Stuck(file, why) => self.on_stuck(file, why),
+        }
+    }
+
+    /// Asks a peer for its chunks of the files, with a separate request per volume.
+    fn query_availability(&mut self, peer: NodeId, files: &[DownloadId]) {
+        let mut by_volume: BTreeMap<VolumeName, Vec<(DownloadId, Arc<DownloadEntry>)>> =
+            BTreeMap::new();
+        for file in files {
+            if let Some(o) = self.open.get(file) {
+                let volume = o.entry.name.0.clone();
+                let all = by_volume.entry(volume).or_default();
+                all.push((*file, o.entry.clone()));
+            }
+        }
+        for files in by_volume.into_values() {
+            tokio::spawn(download::query_availability(
+                self.shared.clone(),
+                peer,
+                files,
+            ));
+        }
+    }
+
+    /// A download that anyone wants at full speed is not paced.
+    fn set_paced(&mut self, name: TransferKey, is_paced: bool) {
+        if is_paced && !self.wanted.contains_key(&name) {
+            self.paced.insert(name);
+        } else if !is_paced
+            && self.paced.remove(&name)
+            && let Some(file) = self.files.get(&name).copied()
+        {
+            self.dispatch(SchedulerInput::Paced(file, false));
+        }
+    }
+
+    fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>, purpose: DownloadPurpose) {
+        let replaced = previous.filter(|_| purpose != DownloadPurpose::OldVersion);
+        // If the previous version is still downloading, use its predecessor as the delta base.
+        let before =
+            previous.and_then(|o| self.wanted.get(&(name.0.clone(), o)).copied().flatten());
+        let previous = before.or(previous);
+        if self.wanted.len() >= KEEP_MAX {
+            tracing::warn!(volume = %name.0, "the download queue is full");
+            return;
+        }
+        if let Some(o) = replaced
+            && o != name.1
+        {
+            let old = (name.0.clone(), o);
+            self.finalize_at.remove(&old);
+            let mut olds = self.superseded.remove(&old).unwrap_or_default();
+            if olds.len() < SUPERSEDED_MAX {
+                olds.push(o);
+            }
+            self.superseded.insert(name.clone(), olds);
+        }
+        match self.wanted.entry(name) {
+            Entries::Occupied(mut e) if previous.is_some() => *e.get_mut() = previous,
+            Entries::Occupied(_) => {}
+            Entries::Vacant(e) => {
+                self.queue.push_back((0, e.key().clone()));
+                e.insert(previous);
+            }
+        }
+    }
+
+    fn unkeep(&mut self, name: TransferKey) {
+        self.paced.remove(&name);
+        self.superseded.remove(&name);
+        self.finalize_at.remove(&name);
+        if self.wanted.remove(&name).is_none() {
+            return;
+        }
+        self.queue.retain(|(_, n)| *n != name);
+        if let Some(file) = self.files.get(&name).copied() {
+            if let Some(o) = self.open.get_mut(&file) {
+                o.keep = false;
+            }
+            self.dispatch(SchedulerInput::Keep(file, false));
+        }
+    }
+
+    /// Starts queued background downloads, up to the limits.
+    fn start_queued(&mut self) {
+        let now = self.now();
+        for _ in 0..self.queue.len() {
+            let busy = self.open.values().filter(|o| o.keep).count() + self.loading.len();
+            let chunks: usize = self.open.values().map(|o| o.entry.weight()).sum();
+            if busy >= BACKGROUND_FILES_MAX
+                || chunks >= LOADED_CHUNKS_MAX
+                || self.open.len() >= FILES_MAX
+            {
+                return;
+            }
+            let Some((at, name)) = self.queue.pop_front() else {
+                return;
+            };
+            if at > now {
+                self.queue.push_back((at, name));
+            } else if let Some(file) = self.files.get(&name).copied() {
+                // The file is open only for readers. Reload the manifest to start a container from
+                // the local chunks.
+                if self.open.get(&file).is_some_and(|o| !o.keep) {
+                    self.close(file);
+                    self.load(name, None);
+                }
+            } else if !self.loading.contains_key(&name) {
+                self.load(name, None);
+            }
+        }
+    }
+
+    /// Loads a manifest in the background, for a reader or a queued download.
+    fn load(&mut self, name: TransferKey, fetch: Option<RangeRequest>) {
+        let is_loading = self.loading.contains_key(&name);
+        self.loading.entry(name.clone()).or_default().extend(fetch);
+        if is_loading {
+            return;
+        }
+        let shared = self.shared.clone();
+        let keep = self.wanted.contains_key(&name);
+        let previous = self.wanted.get(&name).copied().flatten();
+        tokio::spawn(async move {
+            let (s, n) = (shared.clone(), name.clone());
+            let work = tokio::task::spawn_blocking(move || load(&s, &n, keep, previous));
+            let loaded = work.await.ok().flatten();
+            shared.send(TransferMessage::Loaded(name, loaded)).await;
+        });
+    }
+
+    fn on_loaded(&mut self, name: TransferKey, loaded: Option<(Arc<DownloadEntry>, ChunkSet)>) {
+        let waiters = self.loading.remove(&name).unwrap_or_default();
+        let keep = self.wanted.contains_key(&name);
+        let Some((entry, missing)) = loaded else {
+            for w in waiters {
+                refuse(&w, "the file's manifest is missing");
+            }
+            if keep {
+                self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+            }
+            return;
+        };
+        if missing.is_empty() && !entry.is_kept {
+            for w in waiters {
+                let _reader_may_be_gone = w.reply.try_send(Ok(()));
+            }
+            self.paced.remove(&name);
+            if self.wanted.remove(&name).is_some() {
+                self.schedule_finalize(name);
+            }
+            self.start_queued();
+            return;
+        }
+        // The file was queued while the manifest was loading for a reader. Queue a reload to start
+        // the container.
+        let late = keep && !entry.is_kept;
+        let keep = keep && !late;
+        if late {
+            self.queue.push_back((0, name.clone()));
+        }
+        let file = self.next_id();
+        let open = ActiveDownload {
+            keep,
+            is_finishing: false,
+            idle_since: None,
+            last_read_end: u64::MAX,
+            ahead_to: u64::MAX,
+            ahead: AHEAD_BYTES,
+            entry,
+        };
+        let lens = open.entry.lens();
+        self.open.insert(file, open);
+        // A download can end before the next tick. The status must not be idle in the meantime.
+        self.publish_status();
+        let is_paced = self.paced.contains(&name);
+        self.files.insert(name, file);
+        self.dispatch(SchedulerInput::Open {
+            file,
+            lens,
+            missing,
+            keep,
+        });
+        if is_paced {
+            self.dispatch(SchedulerInput::Paced(file, true));
+        }
+        for w in waiters {
+            self.register_reader(file, w);
+        }
+    }
+
+    fn fetch(&mut self, fetch: RangeRequest) {
+        if let Some(file) = self.files.get(&fetch.name).copied() {
+            self.register_reader(file, fetch);
+            return;
+        }
+        if self.open.len() + self.loading.len() >= FILES_MAX {
+            self.free_slot();
+        }
+        let has_slot = self.open.len() + self.loading.len() < FILES_MAX;
+        if has_slot || self.loading.contains_key(&fetch.name) {
+            self.load(fetch.name.clone(), Some(fetch));
+        } else {
+            refuse(&fetch, "too many files are read at once");
+        }
+    }
+
+    /// Closes a file without waiting readers.
+    fn free_slot(&mut self) {
+        let busy: HashSet<DownloadId> = self.waiting.values().map(|w| w.file).collect();
+        let idle = self.open.iter().filter(|(f, _)| !busy.contains(f));
+        let least = idle.min_by_key(|(_, o)| (o.keep, o.is_finishing));
+        let Some((file, name, keep)) = least.map(|(f, o)| (*f, o.entry.name.clone(), o.keep))
+        else {
+            return;
+        };
+        self.close(file);
+        if keep {
+            self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+        }
+    }
+
+    fn close(&mut self, file: DownloadId) {
+        let Some(o) = self.open.remove(&file) else {
+            return;
+        };
+        self.files.remove(&o.entry.name);
+        self.stuck.remove(&file);
+        self.dispatch(SchedulerInput::Drop(file));
+        // Requeue the blocked readers by reloading the file.
+        let all = self.waiting.iter().filter(|(_, w)| w.file == file);
+        let all: Vec<u64> = all.map(|(n, _)| *n).collect();
+        for n in all {
+            if let Some(w) = self.waiting.remove(&n) {
+                for r in &w.readers {
+                    self.readers.remove(r);
+                }
+                self.load(w.fetch.name.clone(), Some(w.fetch));
+            }
+        }
+    }
+
+    fn register_reader(&mut self, file: DownloadId, fetch: RangeRequest) {
+        let now = self.now();
+        if self.readers.len() >= READERS_MAX {
+            return refuse(&fetch, "too many reads are waiting for large files");
+        }
+        let Some(o) = self.open.get_mut(&file) else {
+            return;
+        };
+        o.idle_since = None;
+        // Reads within the read-ahead never reach the driver, so a sequential reader reappears at
+        // the end of the window.
+        o.ahead = if (o.last_read_end..=o.ahead_to).contains(&fetch.range.start) {
+            (o.ahead * 2).min(AHEAD_BYTES_MAX)
+        } else {
+            AHEAD_BYTES
+        };
+        o.last_read_end = fetch.range.end;
+        let pieces = o.entry.chunks_in(&fetch.range);
+        let next = fetch.range.end..fetch.range.end.saturating_add(o.ahead);
+        let ahead = pieces.end..o.entry.chunks_in(&next).end.max(pieces.end);
+        o.ahead_to = o
+            .entry
+            .byte_range(ahead.end.saturating_sub(1))
+            .end
+            .max(o.last_read_end);
+        let mut parts = o.entry.first_occurrences_outside(&pieces);
+        parts.insert(0, pieces);
+        let left = lock(&fetch.deadline).saturating_duration_since(Instant::now());
+        let deadline = now + u64::try_from(left.as_millis()).unwrap_or(u64::MAX / 2);
+        let number = self.next_id();
+        let readers: Vec<ReaderId> = parts.iter().map(|_| self.next_id()).collect();
+        for r in &readers {
+            self.readers.insert(*r, number);
+        }
+        let waiting = BlockedFetch {
+            file,
+            readers: readers.iter().copied().collect(),
+            fetch,
+        };
+        self.waiting.insert(number, waiting);
+        for (reader, pieces) in readers.into_iter().zip(parts) {
+            self.dispatch(SchedulerInput::Need {
+                reader,
+                file,
+                chunks: pieces,
+                ahead: ahead.clone(),
+                deadline,
+            });
+        }
+    }
+
+    fn on_reader_ready(&mut self, reader: ReaderId) {
+        let Some(number) = self.readers.remove(&reader) else {
+            return;
+        };
+        let Some(w) = self.waiting.get_mut(&number) else {
+            return;
+        };
+        w.readers.remove(&reader);
+        if w.readers.is_empty()
+            && let Some(w) = self.waiting.remove(&number)
+        {
+            let _reader_may_be_gone = w.fetch.reply.try_send(Ok(()));
+        }
+    }
+
+    fn on_downloaded(&mut self, file: DownloadId) {
+        let Some(o) = self.open.get_mut(&file) else {
+            return;
+        };
+        if o.is_finishing || !o.entry.is_kept {
+            return;
+        }
+        o.is_finishing = true;
+        let (shared, entry) = (self.shared.clone(), o.entry.clone());
+        tokio::spawn(async move {
+            let s = shared.clone();
+            let work = tokio::task::spawn_blocking(move || download::finish(&s, &entry));
+            let ok = work.await.unwrap_or(false);
+            shared.send(TransferMessage::Finished(file, ok)).await;
+        });
+    }
+
+    fn on_finished(&mut self, file: DownloadId, ok: bool) {
+        let Some(o) = self.open.get(&file) else {
+            return;
+        };
+        let name = o.entry.name.clone();
+        self.close(file);
+        if ok {
+            tracing::info!(volume = %name.0, head = %name.1, "large file downloaded");
+            self.wanted.remove(&name);
+            self.paced.remove(&name);
+            self.schedule_finalize(name);
+        } else if self.wanted.contains_key(&name) {
+            self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+        }
+        self.start_queued();
+    }
+
+    /// Schedules a complete version to become a container, unless superseded first.
+    fn schedule_finalize(&mut self, name: TransferKey) {
+        if self.superseded.contains_key(&name) {
+            self.finalize_at
+                .insert(name, self.now() + FINALIZE_DELAY_MS);
+        }
+    }
+
+    /// Turns the next due version into a container, unless a conversion is running.
+    fn finalize_next(&mut self) {
+        let now = self.now();
+        let due = self.finalize_at.iter().find(|(_, at)| **at <= now);
+        let Some(name) = due.map(|(n, _)| n.clone()).filter(|_| !self.is_finalizing) else {
+            return;
+        };
+        self.finalize_at.remove(&name);
+        let Some(olds) = self.superseded.remove(&name) else {
+            return;
+        };
+        self.is_finalizing = true;
+        let shared = self.shared.clone();
+        tokio::spawn(async move {
+            let s = shared.clone();
+            let work =
+                tokio::task::spawn_blocking(move || download::finalize_version(&s, &name, &olds));
+            if let Err(e) = work.await {
+                tracing::error!(error = %e, "cannot turn a version into a container");
+            }
+            shared.send(TransferMessage::Finalized).await;
+        });
+    }
+
+    fn on_stuck(&mut self, file: DownloadId, why: StallReason) {
+        let Some(o) = self.open.get(&file) else {
+            return;
+        };
+        let name = o.entry.name.clone();
+        tracing::info!(volume = %name.0, head = %name.1, ?why, "large-file download stalled");
+        self.stuck.insert(file, why);
+        let is_read = self.waiting.values().any(|w| w.file == file);
+        // Yield the slot to queued files.
+        if o.keep && !is_read && why != StallReason::NoPeer && !self.queue.is_empty() {
+            self.close(file);
+            self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+            self.start_queued();
+        }
+    }
+}
+
+fn refuse(fetch: &RangeRequest, why: &str) {
+    let _reader_may_be_gone = fetch.reply.try_send(Err(TransferError(why.to_owned())));
+}
+
+fn describe_stall(why: Option<StallReason>) -> &'static str {
+    match why {
+        None => "the download timed out",
+        Some(StallReason::NoPeer) => "no other node is connected",
+        Some(StallReason::NoHolder) => "no node that is connected has them",
+        Some(StallReason::HoldersSuspended) => "the nodes that have the content do not answer",
+        Some(StallReason::Disk) => "cannot write the content to this node's disk",
+    }
+}
+
+/// Loads a manifest, and starts a container if a retained or cached file lacks chunks.
+fn load(
+    shared: &TransferContext,
+    name: &TransferKey,
+    keep: bool,
+    previous: Option<Oid>,
+) -> Option<(Arc<DownloadEntry>, ChunkSet)> {
+    let loaded = DownloadEntry::load(&*shared.storage, name, previous);
+    let (mut entry, missing) = loaded
+        .map_err(|e| tracing::info!(volume = %name.0, head = %name.1, error = %e, "cannot load a manifest"))
+        .ok()?;
+    if !keep && (missing.is_empty() || !shared.storage.is_cached(&name.0, &name.1)) {
+        return Some((Arc::new(entry), missing));
+    }
+    let chunks = shared.storage.chunks(&name.0)?;
+    // Complete a partial container even if the missing chunks are stored elsewhere locally.
+    let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some((_, false))))
+        && chunks.has_container(&entry.sha256, &entry.chunks);
+    if is_begun || !missing.is_empty() {
+        entry.is_kept = true;
+        let lacks: u64 = missing.iter_from(0).map(|n| entry.len_of(n)).sum();
+        if keep && !is_begun && previous.is_some() && 2 * lacks <= entry.len() {
+            // At least half of the file is local. Store the changed chunks in packs and defer the
+            // full copy.
+            entry.defer_container = true;
+            return Some((Arc::new(entry), missing));
+        }
+        entry.in_container = match chunks.create_container(entry.sha256, &entry.chunks) {
+            Ok(owns_container) => owns_container,
+            Err(e) => {
+                tracing::warn!(volume = %name.0, error = %e, "cannot create a container for a large file");
+                return None;
+            }
+        };
+    }
+    Some((Arc::new(entry), missing))
+}

@@ -1,0 +1,202 @@
+//! The periodic work of the transfer task: tracks peers, ends overdue waits, closes idle files,
+//! flushes received chunks, and publishes the status.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use super::{
+    FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, RETRY_DELAY_MS, TransferDriver, describe_stall,
+    refuse,
+};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::sync::lock;
+use crate::network::transfer::scheduler::{DownloadId, SchedulerInput};
+use crate::network::transfer::{DownloadStatus, FileDownloadStatus, TransferMessage};
+
+impl TransferDriver {
+    pub(super) fn tick(&mut self) {
+        let Some(peers) = self.shared.peers.get().cloned() else {
+            return;
+        };
+        let up: BTreeSet<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
+        let before = std::mem::replace(&mut self.connected, up.clone());
+        for peer in before.difference(&up) {
+            self.dispatch(SchedulerInput::Down(*peer));
+        }
+        for peer in up.difference(&before) {
+            self.dispatch(SchedulerInput::Up(*peer));
+        }
+        let alive = std::mem::take(&mut *lock(&self.shared.alive));
+        for peer in alive {
+            self.dispatch(SchedulerInput::Alive(peer));
+            self.extend_waits(peer);
+        }
+        self.expire_readers();
+        self.dispatch(SchedulerInput::Tick);
+        self.tasks.retain(|_, t| !t.is_finished());
+        self.close_idle();
+        self.start_queued();
+        self.finalize_next();
+        self.flush();
+        self.publish_status();
+    }
+
+    /// Whether ticks have nothing to do until the next message arrives.
+    pub(super) fn is_idle(&self) -> bool {
+        self.open.is_empty()
+            && self.loading.is_empty()
+            && self.queue.is_empty()
+            && self.finalize_at.is_empty()
+            && self.tasks.is_empty()
+            && self.waiting.is_empty()
+            && lock(&self.shared.unflushed)
+                .values()
+                .all(|u| u.since.is_none())
+    }
+
+    /// Starts the time again for the readers of files that `peer` is asked for, because it is sending.
+    fn extend_waits(&mut self, peer: NodeId) {
+        let (files, now) = (self.scheduler.files_requested_from(peer), self.now());
+        for waiting in self.waiting.values().filter(|it| files.contains(&it.file)) {
+            let silence_max = waiting.fetch.silence_max;
+            *lock(&waiting.fetch.deadline) = Instant::now() + silence_max;
+            let silence_ms = u64::try_from(silence_max.as_millis()).unwrap_or(u64::MAX);
+            for reader in &waiting.readers {
+                self.scheduler
+                    .postpone(*reader, now.saturating_add(silence_ms));
+            }
+        }
+    }
+
+    fn expire_readers(&mut self) {
+        let now = Instant::now();
+        let late = self
+            .waiting
+            .iter()
+            .filter(|(_, w)| *lock(&w.fetch.deadline) <= now);
+        let late: Vec<u64> = late.map(|(n, _)| *n).collect();
+        for n in late {
+            let Some(w) = self.waiting.remove(&n) else {
+                continue;
+            };
+            for r in &w.readers {
+                self.readers.remove(r);
+                self.dispatch(SchedulerInput::CancelReader(*r));
+            }
+            let at = self.now();
+            let stuck = self.scheduler.progress(w.file, at).and_then(|p| p.stuck);
+            refuse(&w.fetch, describe_stall(stuck));
+        }
+    }
+
+    fn close_idle(&mut self) {
+        let now = self.now();
+        let busy: HashSet<DownloadId> = self.waiting.values().map(|w| w.file).collect();
+        let mut gone = Vec::new();
+        for (file, o) in &mut self.open {
+            if o.keep || o.is_finishing || busy.contains(file) {
+                o.idle_since = None;
+            } else if *o.idle_since.get_or_insert(now) + IDLE_TIMEOUT_MS <= now {
+                gone.push(*file);
+            }
+        }
+        for file in gone {
+            self.close(file);
+        }
+    }
+
+    /// Starts a flush for volumes whose unflushed chunks exceed the age or size limit.
+    fn flush(&mut self) {
+        let mut due = Vec::new();
+        for (volume, u) in &mut *lock(&self.shared.unflushed) {
+            let is_old = u.since.is_some_and(|s| s.elapsed() >= FLUSH_AFTER);
+            if u.flushing.is_none() && (is_old || u.bytes >= FLUSH_BYTES) {
+                u.flushing = Some(std::mem::take(&mut u.ids));
+                (u.bytes, u.since) = (0, None);
+                due.push(volume.clone());
+            }
+        }
+        for volume in due {
+            let shared = self.shared.clone();
+            tokio::spawn(async move {
+                let (s, v) = (shared.clone(), volume.clone());
+                let work = tokio::task::spawn_blocking(move || s.flush(&v));
+                let ok = work.await.unwrap_or(false);
+                shared.send(TransferMessage::Flushed(volume, ok)).await;
+            });
+        }
+    }
+
+    pub(super) fn on_flushed(&mut self, volume: &VolumeName, ok: bool) {
+        if let Some(u) = lock(&self.shared.unflushed).get_mut(volume) {
+            u.flushing = None;
+        }
+        if ok {
+            return;
+        }
+        // A failed flush may lose chunks. Reload the volume's files to find the missing chunks.
+        let of = self.open.iter().filter(|(_, o)| o.entry.name.0 == *volume);
+        let of: Vec<_> = of
+            .map(|(f, o)| (*f, o.entry.name.clone(), o.keep))
+            .collect();
+        for (file, name, keep) in of {
+            self.close(file);
+            if keep {
+                self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+            }
+        }
+    }
+
+    pub(super) fn publish_status(&mut self) {
+        let now = self.now();
+        let starting = self
+            .loading
+            .keys()
+            .filter(|it| self.wanted.contains_key(it));
+        let mut s = DownloadStatus {
+            files: self.open.len() as u64,
+            waiting: (self.queue.len() + starting.count()) as u64,
+            bytes_done: self.shared.received_bytes.load(Ordering::Relaxed),
+            ..DownloadStatus::default()
+        };
+        let mut causes = Vec::new();
+        for (file, o) in &self.open {
+            let Some(p) = self.scheduler.progress(*file, now) else {
+                continue;
+            };
+            if o.keep {
+                s.bytes_left += p.left;
+                causes.extend(p.stuck);
+            }
+            s.downloads.push(FileDownloadStatus {
+                volume: o.entry.name.0.clone(),
+                head: o.entry.name.1,
+                total: p.total,
+                left: p.left,
+                rate: p.rate,
+                stuck: p.stuck.map(|why| describe_stall(Some(why))),
+            });
+            if let Some(why) = p.stuck.filter(|_| self.stuck.contains_key(file)) {
+                let (volume, head) = &o.entry.name;
+                s.stuck.push(format!(
+                    "volume {volume}, {head}: {}",
+                    describe_stall(Some(why))
+                ));
+            }
+        }
+        let stall = self.stall.observe(causes.into_iter(), now);
+        let stall = stall.filter(|_| !self.wanted.is_empty());
+        s.stall = stall.map(|(time, why)| (time, describe_stall(Some(why))));
+        for p in self.scheduler.peer_stats(now) {
+            if p.in_flight > 0 {
+                s.rate += p.rate;
+            }
+            if p.bytes > 0 {
+                let rate = if p.in_flight > 0 { p.rate } else { 0 };
+                s.from.push((p.peer, p.bytes, rate));
+            }
+        }
+        *lock(&self.shared.status) = s;
+    }
+}

@@ -1,0 +1,456 @@
+//! Serves members' requests for chunks and chunk availability.
+//!
+//! Invariants: [`UploadQueue`] decides when a chunk is read and sent. A connection sends urgent
+//! chunks first and the rest in request order, so a broken connection leaves at most one partial
+//! chunk. If the requester names delta bases that are also stored locally, the chunk is sent as a
+//! delta when worthwhile, without an extra round trip. Other chunks are compressed, unless they do not
+//! shrink or the link is faster than compression. Control and gossip streams have priority
+//! over chunks.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::entry::{for_each_batch, read_head};
+use super::{TransferContext, TransferService};
+use crate::base::compression::CompressionEffort;
+use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::sync::lock;
+use crate::base::timeouts;
+use crate::network::peers::limit_silence;
+use crate::network::peers::{RecvStream, SendStream};
+use crate::network::transfer::scheduler::RequestClass;
+use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use crate::network::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
+use crate::network::transfer::scheduler::wire::{
+    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, PACKED, REQUEST_BYTES_MAX,
+    SPLICED, TransferRequest, write_availability,
+};
+use crate::storage::chunk::ChunkId;
+use crate::storage::chunk::splice;
+use crate::storage::chunk::splice::BASE_BYTES_MAX;
+use crate::storage::chunk::store::ChunkStore;
+
+/// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
+const FAST_BYTES: u64 = 8 << 20;
+const LOAD_PERIOD: Duration = Duration::from_millis(100);
+/// Maximum number of availability queries served concurrently.
+const CONCURRENT_QUERIES: usize = 2;
+/// Chunks looked up in the store per batch.
+const LOOKUP_BATCH: usize = 4096;
+/// Width of the range of stream priorities per request class.
+const BAND: u64 = 1 << 28;
+/// The stream priority between the chunks for which a program waits, and all other chunks.
+pub const PRIORITY_BELOW_READERS: i32 = -(1 << 28);
+
+/// Limits concurrent uploads and queues the remaining requests.
+#[derive(Debug)]
+pub(super) struct UploadLimiter {
+    waiters: Mutex<UploadWaiters>,
+    next: AtomicU64,
+    query_permits: Semaphore,
+    /// When each of the latest chunks was served, and its size. Has at most [`FAST_BYTES`] and a chunk.
+    recent: Mutex<(VecDeque<(Instant, u64)>, u64)>,
+    /// The time of each member's latest request.
+    asked_at: Mutex<HashMap<NodeId, Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct UploadWaiters {
+    queue: UploadQueue,
+    waiting: HashMap<UploadTicket, oneshot::Sender<()>>,
+}
+
+impl Default for UploadLimiter {
+    fn default() -> Self {
+        Self {
+            waiters: Mutex::default(),
+            next: AtomicU64::new(0),
+            query_permits: Semaphore::new(CONCURRENT_QUERIES),
+            recent: Mutex::default(),
+            asked_at: Mutex::default(),
+        }
+    }
+}
+
+/// A queued or running upload, released on drop.
+struct UploadSlot<'a> {
+    limiter: &'a UploadLimiter,
+    peer: NodeId,
+    ticket: UploadTicket,
+    is_served: bool,
+}
+
+impl Drop for UploadSlot<'_> {
+    fn drop(&mut self) {
+        let mut waiters = lock(&self.limiter.waiters);
+        // A request cancelled after being woken still holds a running slot.
+        let was_called = waiters.waiting.remove(&self.ticket).is_none();
+        if self.is_served || was_called {
+            waiters.queue.finish(self.peer);
+        } else {
+            waiters.queue.withdraw(self.peer, self.ticket);
+        }
+        waiters.wake_ready();
+    }
+}
+
+impl UploadWaiters {
+    fn wake_ready(&mut self) {
+        while let Some(ticket) = self.queue.start_next() {
+            if let Some(waits) = self.waiting.remove(&ticket) {
+                // A cancelled request releases the slot on drop.
+                let _is_heard = waits.send(());
+            }
+        }
+    }
+}
+
+impl UploadLimiter {
+    /// Counts a chunk. Returns whether chunks leave faster than they could be compressed.
+    fn count_chunk(&self, len: u64, now: Instant) -> bool {
+        let (chunks, bytes) = &mut *lock(&self.recent);
+        chunks.push_back((now, len));
+        *bytes += len;
+        while let Some((at, len)) = chunks.front().copied()
+            && (now.saturating_duration_since(at) > LOAD_PERIOD || *bytes - len >= FAST_BYTES)
+        {
+            chunks.pop_front();
+            *bytes -= len;
+        }
+        *bytes >= FAST_BYTES
+    }
+
+    /// Waits for an upload slot. Returns `None` if the queue is full.
+    async fn acquire(&self, peer: NodeId, class: RequestClass) -> Option<UploadSlot<'_>> {
+        let ticket = self.next.fetch_add(1, Ordering::Relaxed);
+        let (tell, called) = oneshot::channel();
+        let mut slot = {
+            let mut waiters = lock(&self.waiters);
+            if !waiters.queue.enqueue(peer, class, ticket) {
+                return None;
+            }
+            waiters.waiting.insert(ticket, tell);
+            let slot = UploadSlot {
+                limiter: self,
+                peer,
+                ticket,
+                is_served: false,
+            };
+            waiters.wake_ready();
+            slot
+        };
+        called.await.ok()?;
+        slot.is_served = true;
+        Some(slot)
+    }
+}
+
+impl TransferService {
+    /// Returns whether a member has asked for content within this time.
+    pub fn was_asked_by(&self, peer: NodeId, within: Duration) -> bool {
+        (lock(&self.shared.uploads.asked_at).get(&peer)).is_some_and(|at| at.elapsed() < within)
+    }
+
+    /// Serves a member's request.
+    pub async fn serve(&self, peer: NodeId, request: TransferRequest, reply: SendStream) {
+        lock(&self.shared.uploads.asked_at).insert(peer, Instant::now());
+        let done = match request {
+            TransferRequest::Availability(ask) => {
+                serve_availability(&self.shared, ask, reply).await
+            }
+            TransferRequest::Chunk(ask) => serve_chunk(&self.shared, peer, &ask, reply).await,
+        };
+        if let Err(e) = done {
+            tracing::debug!(peer = %peer.short(), error = %e, "cannot serve a chunk request");
+        }
+    }
+}
+
+/// Reads the body of a request. The caller has already read the length and the kind.
+pub async fn read_request(
+    len: u32,
+    kind: u8,
+    from: &mut RecvStream,
+) -> io::Result<TransferRequest> {
+    let len = len as usize;
+    if len == 0 || len > REQUEST_BYTES_MAX {
+        return Err(io::Error::other("invalid request length"));
+    }
+    let mut bytes = vec![kind; len];
+    let rest = bytes.get_mut(1..).unwrap_or_default();
+    limit_silence(timeouts::TRANSFER, from.read_exact(rest)).await??;
+    TransferRequest::decode(&bytes).map_err(io::Error::other)
+}
+
+async fn serve_availability(
+    shared: &Arc<TransferContext>,
+    ask: AvailabilityQuery,
+    mut reply: SendStream,
+) -> io::Result<()> {
+    let slot = shared.uploads.query_permits.acquire().await;
+    let _place = slot.map_err(io::Error::other)?;
+    let s = shared.clone();
+    let work = tokio::task::spawn_blocking(move || {
+        let mut out = Vec::new();
+        for head in &ask.heads {
+            write_availability(
+                &mut out,
+                &local_availability(&s, &ask.volume, &Oid::from(*head)),
+            );
+        }
+        out
+    });
+    let answer = work.await.map_err(io::Error::other)?;
+    limit_silence(timeouts::TRANSFER, reply.write_all(&answer)).await??;
+    reply.finish();
+    Ok(())
+}
+
+/// Returns the chunks of a file that are durable locally.
+fn local_availability(
+    shared: &TransferContext,
+    volume: &VolumeName,
+    head: &Oid,
+) -> ChunkAvailability {
+    let (objs, chunks) = (
+        shared.storage.objects(volume),
+        shared.storage.chunks(volume),
+    );
+    let (Some(objs), Some(chunks)) = (objs, chunks) else {
+        return ChunkAvailability::Nothing;
+    };
+    let Ok(head) = read_head(&*objs, head) else {
+        return ChunkAvailability::Nothing;
+    };
+    let mut missing = Vec::new();
+    let count = for_each_batch(&*objs, &head, LOOKUP_BATCH, |first, batch| {
+        let number = |n: usize| first + u32::try_from(n).unwrap_or(0);
+        missing.extend(
+            chunks
+                .missing_chunks(batch, batch.len())
+                .into_iter()
+                .map(number),
+        );
+        let all = lock(&shared.unflushed);
+        let Some(u) = all
+            .get(volume)
+            .filter(|u| u.since.is_some() || u.flushing.is_some())
+        else {
+            return;
+        };
+        for (n, p) in batch.iter().enumerate() {
+            let is_flushing = u.flushing.as_ref().is_some_and(|f| f.contains(&p.id));
+            if is_flushing || u.ids.contains(&p.id) {
+                missing.push(number(n));
+            }
+        }
+    });
+    let Ok(count) = count else {
+        return ChunkAvailability::Nothing;
+    };
+    let mut pieces = ChunkSet::all(count);
+    for n in missing {
+        pieces.remove(n);
+    }
+    ChunkAvailability::from_set(pieces)
+}
+
+/// Returns the stream priority: below non-chunk traffic, then by class, then in request order.
+fn priority(class: RequestClass, ticket: UploadTicket) -> i32 {
+    let band = match class {
+        RequestClass::Urgent => 0,
+        RequestClass::Ahead => 1,
+        RequestClass::Background => 2,
+    };
+    let below = 1 + band * BAND + ticket % BAND;
+    i32::try_from(below).map_or(i32::MIN, |n| -n)
+}
+
+async fn serve_chunk(
+    shared: &Arc<TransferContext>,
+    peer: NodeId,
+    ask: &ChunkRequest,
+    mut reply: SendStream,
+) -> io::Result<()> {
+    let (id, class) = (ask.chunk(), ask.class());
+    let Some(slot) = shared.uploads.acquire(peer, class).await else {
+        limit_silence(timeouts::TRANSFER, reply.write_all(&[BUSY])).await??;
+        reply.finish();
+        return Ok(());
+    };
+    let chunks = shared.storage.chunks(&ask.volume);
+    let bytes = match &chunks {
+        Some(chunks) => {
+            let chunks = chunks.clone();
+            let work = tokio::task::spawn_blocking(move || read(&chunks, &id));
+            work.await.map_err(io::Error::other)?
+        }
+        None => None,
+    };
+    let offset = ask.offset.unwrap_or(0) as usize;
+    let (head, body, skipped) = match bytes.zip(chunks).filter(|it| offset <= it.0.len()) {
+        None => (vec![ABSENT], Arc::default(), 0),
+        Some((bytes, chunks)) => {
+            let len_of = |body: &[u8]| u32::try_from(body.len()).map_err(io::Error::other);
+            if let Some((used, delta)) = splice(shared, chunks, ask, &bytes).await? {
+                let head = DeltaHeader {
+                    used,
+                    len: len_of(&delta)?,
+                }
+                .encode();
+                ([&[SPLICED], &head[..]].concat(), Arc::new(delta), 0)
+            } else if let Some(frame) = compress(shared, peer, ask, &bytes).await? {
+                let head = len_of(&frame)?.to_le_bytes();
+                ([&[PACKED], &head[..]].concat(), Arc::new(frame), 0)
+            } else {
+                (vec![GIVEN], bytes, offset)
+            }
+        }
+    };
+    reply.set_priority(priority(class, slot.ticket));
+    let writing = async {
+        reply.write_all(&head).await?;
+        reply.write_all(&body[skipped..]).await
+    };
+    limit_silence(timeouts::TRANSFER, writing).await??;
+    drop((slot, body));
+    reply.finish_unless_cancelled().await;
+    Ok(())
+}
+
+/// Compresses what the requester lacks of a chunk, if that saves time.
+async fn compress(
+    shared: &TransferContext,
+    peer: NodeId,
+    ask: &ChunkRequest,
+    chunk: &Arc<Vec<u8>>,
+) -> io::Result<Option<Vec<u8>>> {
+    let Some((offset, peers)) = ask.offset.zip(shared.peers.get()) else {
+        return Ok(None);
+    };
+    let effort = peers.compression_effort(peer);
+    if shared
+        .uploads
+        .count_chunk(chunk.len() as u64, Instant::now())
+        && effort == CompressionEffort::Low
+    {
+        return Ok(None);
+    }
+    let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;
+    let chunk = chunk.clone();
+    let work = move || effort.compress_if_smaller(chunk.get(offset as usize..)?);
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)
+}
+
+/// Reads a chunk, if stored locally. Blocking.
+fn read(chunks: &ChunkStore, id: &ChunkId) -> Option<Arc<Vec<u8>>> {
+    let read = chunks.read(id).unwrap_or_else(|e| {
+        tracing::warn!(chunk = %id, error = %e, "cannot read a chunk requested by a peer");
+        None
+    });
+    read.map(Arc::new)
+}
+
+/// Encodes a chunk against the requester's delta bases that are stored locally. Returns a bit mask
+/// of the bases used and the delta, or `None` if a delta saves too little.
+async fn splice(
+    shared: &TransferContext,
+    chunks: Arc<ChunkStore>,
+    ask: &ChunkRequest,
+    chunk: &Arc<Vec<u8>>,
+) -> io::Result<Option<(u8, Vec<u8>)>> {
+    let bases = ask.bases();
+    if bases.size_hint().0 == 0 || ask.offset > Some(0) {
+        return Ok(None);
+    }
+    let permit = shared.splicers.acquire().await;
+    let _permit = permit.map_err(io::Error::other)?;
+    let chunk = chunk.clone();
+    let work = tokio::task::spawn_blocking(move || {
+        let (mut used, mut base_bytes) = (0, Vec::new());
+        for (n, id) in bases.enumerate() {
+            let found = read(&chunks, &id);
+            if let Some(l) = found.filter(|l| base_bytes.len() + l.len() <= BASE_BYTES_MAX) {
+                base_bytes.extend_from_slice(&l);
+                used |= 1 << n;
+            }
+        }
+        let most = splice::bytes_max(chunk.len());
+        let made = (used != 0).then(|| splice::encode(&base_bytes, &chunk, most));
+        made.flatten().map(|made| (used, made))
+    });
+    work.await.map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::transfer::scheduler::upload_queue::{
+        QUEUED_PER_PEER_MAX, SERVED_PER_PEER_MAX,
+    };
+
+    #[tokio::test]
+    async fn cancelled_requests_release_their_slots() {
+        let limiter = UploadLimiter::default();
+        let peer = NodeId([1; 32]);
+        for _ in 0..3 {
+            let mut served = Vec::new();
+            for _ in 0..SERVED_PER_PEER_MAX {
+                served.push(
+                    limiter
+                        .acquire(peer, RequestClass::Background)
+                        .await
+                        .expect("room"),
+                );
+            }
+            let mut waits: Vec<_> = (0..QUEUED_PER_PEER_MAX)
+                .map(|_| Box::pin(limiter.acquire(peer, RequestClass::Background)))
+                .collect();
+            for w in &mut waits {
+                assert!(futures::poll!(w).is_pending());
+            }
+            assert!(
+                limiter.acquire(peer, RequestClass::Urgent).await.is_none(),
+                "too many wait"
+            );
+            // Wake a waiter, then drop the waiter before the next poll.
+            drop(served.pop());
+            drop(waits);
+            drop(served);
+            let waiters = lock(&limiter.waiters);
+            assert!(waiters.waiting.is_empty());
+            assert!(waiters.queue.is_empty(), "{:?}", waiters.queue);
+        }
+    }
+
+    #[test]
+    fn only_a_fast_succession_of_chunks_counts_as_fast() {
+        let (limiter, start) = (UploadLimiter::default(), Instant::now());
+        let count = |ms: u64| limiter.count_chunk(1 << 20, start + Duration::from_millis(ms));
+        assert!((0..20).all(|n| !count(n * 20)));
+        assert_eq!((0..20).filter(|n| count(1000 + n)).count(), 13);
+        assert!(!count(2000));
+    }
+
+    #[test]
+    fn priority_orders_by_class_then_arrival() {
+        let order = [
+            (RequestClass::Urgent, 0),
+            (RequestClass::Urgent, 7),
+            (RequestClass::Ahead, 1),
+            (RequestClass::Background, 0),
+            (RequestClass::Background, 99),
+        ];
+        let all = order.map(|(class, n)| priority(class, n));
+        assert!(all.is_sorted_by(|a, b| a > b) && all[0] < 0, "{all:?}");
+        assert!(all[1] > PRIORITY_BELOW_READERS && PRIORITY_BELOW_READERS > all[2]);
+    }
+}

@@ -1,0 +1,4 @@
+//! Keeps copies of large files.
+
+pub mod placement;
+pub mod promises;

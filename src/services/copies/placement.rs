@@ -1,0 +1,3 @@
+//! Keeps the number of copies.
+
+pub mod rules;

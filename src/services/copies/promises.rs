@@ -1,0 +1,4 @@
+//! Promises between nodes to retain large files.
+
+pub mod machine;
+pub mod wire;

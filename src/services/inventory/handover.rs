@@ -1,0 +1,3 @@
+//! Hands content over when a node goes.
+
+pub mod rules;

@@ -1,0 +1,3 @@
+//! Consistency levels.
+
+pub mod counting;

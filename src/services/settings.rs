@@ -1,0 +1,3 @@
+//! The cell's settings.
+
+pub mod map;

@@ -1,0 +1,3 @@
+//! The volumes of this node.
+
+pub mod git_setup;

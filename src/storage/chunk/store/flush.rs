@@ -1,0 +1,519 @@
+//! Flushes the chunk store, and creates, fills and adopts containers.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, MutexGuard};
+
+use super::container::{self, ChunkContainer};
+use super::pack::ChunkIndexRecord;
+use super::{
+    ChunkError, ChunkLocation, ChunkStore, ChunkTable, OPEN_FILES_MAX, disk, io_error, pack,
+};
+use crate::base::descriptors::cache_capacity;
+use crate::storage::chunk::{ChunkId, ChunkRef, ChunkedFile, Sha256};
+
+/// The result of [`ChunkStore::adopt`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdoptOutcome {
+    /// The file became a container.
+    Container,
+    /// The content was already stored, so the file was deleted.
+    AlreadyStored,
+}
+
+/// A snapshot of a pack's unflushed state.
+struct PendingPackFlush {
+    n: u32,
+    file: Option<Arc<File>>,
+    end: u64,
+    index_len: u64,
+    records: Vec<u8>,
+    count: usize,
+}
+
+/// A snapshot of a container's unflushed state.
+struct PendingContainerFlush {
+    slot: u32,
+    sha256: Sha256,
+    file: Option<Arc<File>>,
+    sidecar_len: u64,
+    marks: Vec<u8>,
+    count: usize,
+}
+
+/// Durably appends to an index or sidecar. A retry writes at the same offset, and records left by a
+/// failed attempt are still accurate.
+fn append(path: &Path, bytes: &[u8], at: u64) -> io::Result<()> {
+    let file = disk::open(path)?;
+    disk::write(path, &file, bytes, at)?;
+    disk::sync(path, &file)
+}
+
+impl ChunkStore {
+    /// Makes stored chunks durable: first the data, then the indexes and sidecars.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. Chunks affected by a failed fsync are dropped from the store, because a
+    /// repeated fsync can report false success.
+    pub fn flush(&self) -> Result<(), ChunkError> {
+        let guard = self.lock_maintenance();
+        self.flush_locked(&guard)
+    }
+
+    pub(super) fn flush_locked(&self, _guard: &MutexGuard<'_, ()>) -> Result<(), ChunkError> {
+        let (packs, containers, needs_dir_sync) = {
+            let t = self.table();
+            (
+                pending_pack_flushes(&t),
+                pending_container_flushes(&t),
+                t.packs.values().any(|p| p.needs_dir_sync),
+            )
+        };
+        let mut first: Result<(), ChunkError> = Ok(());
+        let mut note = |e: io::Error| {
+            let e = io_error("make chunks durable")(e);
+            if first.is_ok() {
+                first = Err(e);
+            }
+        };
+        if needs_dir_sync {
+            match disk::sync_dir(&self.dir.join("packs")) {
+                Ok(()) => {
+                    let mut t = self.table();
+                    for w in &packs {
+                        t.packs.entry(w.n).and_modify(|p| p.needs_dir_sync = false);
+                    }
+                }
+                Err(e) => {
+                    note(e);
+                    return first;
+                }
+            }
+        }
+        // Flush the remaining files after a failure, and report the first error.
+        for w in packs {
+            if let Err(e) = self.flush_pack(&w) {
+                note(e);
+            }
+        }
+        for w in containers {
+            if let Err(e) = self.flush_container(&w) {
+                note(e);
+            }
+        }
+        first
+    }
+
+    fn flush_pack(&self, w: &PendingPackFlush) -> io::Result<()> {
+        if let Some(file) = &w.file
+            && let Err(e) = disk::sync(&pack::pack_path(&self.dir, w.n), file)
+        {
+            self.roll_back_pack(w.n);
+            return Err(e);
+        }
+        append(&pack::index_path(&self.dir, w.n), &w.records, w.index_len)?;
+        let mut t = self.table();
+        if let Some(p) = t.packs.get_mut(&w.n) {
+            p.durable = w.end;
+            p.index_len = w.index_len + w.records.len() as u64;
+            p.pending.drain(..w.count);
+            if p.pending.is_empty() {
+                p.file = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the unsynced chunks of a pack and stops appending to the pack.
+    fn roll_back_pack(&self, n: u32) {
+        let mut t = self.table();
+        t.active = t.active.filter(|a| *a != n);
+        let Some(p) = t.packs.get_mut(&n) else { return };
+        p.end = p.durable;
+        let (durable, file) = (p.durable, p.file.take());
+        let is_durable = |r: &ChunkIndexRecord| u64::from(r.at) < durable;
+        let (kept, lost): (Vec<_>, Vec<_>) = p.pending.drain(..).partition(is_durable);
+        p.pending = kept;
+        let mut ids = HashSet::new();
+        for r in lost {
+            let (at, len) = (r.at, r.len);
+            let location = ChunkLocation::Pack { pack: n, at, len };
+            if t.chunks.get(&r.id) == Some(&location) {
+                t.set_location(r.id, None);
+                ids.insert(r.id);
+            }
+        }
+        t.relocate_to_containers(&mut ids);
+        if let Some(file) = file {
+            // If truncation fails, the next open verifies the leftover frames.
+            let _best = disk::set_len(&pack::pack_path(&self.dir, n), &file, durable);
+        }
+    }
+
+    fn flush_container(&self, w: &PendingContainerFlush) -> io::Result<()> {
+        if let Some(file) = &w.file
+            && let Err(e) = disk::sync(&container::data_path(&self.dir, &w.sha256), file)
+        {
+            self.roll_back_container(w.slot);
+            return Err(e);
+        }
+        let sidecar = container::sidecar_path(&self.dir, &w.sha256);
+        append(&sidecar, &w.marks, w.sidecar_len)?;
+        let mut t = self.table();
+        if let Some(c) = t.containers.get_mut(&w.slot) {
+            c.sidecar_len = w.sidecar_len + w.marks.len() as u64;
+            c.pending.drain(..w.count);
+            if c.pending.is_empty() {
+                c.file = None;
+            }
+            t.prefer_container(w.slot);
+        }
+        Ok(())
+    }
+
+    /// Marks the unsynced chunks of a container as absent.
+    fn roll_back_container(&self, slot: u32) {
+        let mut t = self.table();
+        let Some(c) = t.containers.get_mut(&slot) else {
+            return;
+        };
+        c.sync_failures += 1;
+        c.file = None;
+        let (filled, kept): (Vec<_>, Vec<_>) = c.pending.drain(..).partition(|(_, there)| *there);
+        c.pending = kept;
+        let mut ids = HashSet::new();
+        for (index, _) in filled {
+            c.set(index, false);
+            if let Some((chunk, _)) = c.chunks.get(index as usize) {
+                ids.insert((index, chunk.id));
+            }
+        }
+        let mut lost = HashSet::new();
+        for (index, id) in ids {
+            if t.chunks.get(&id) == Some(&ChunkLocation::Container { slot, index }) {
+                t.set_location(id, None);
+                lost.insert(id);
+            }
+        }
+        t.relocate_to_containers(&mut lost);
+    }
+
+    /// Durably creates an empty container, unless a container exists for `sha256`.
+    ///
+    /// Returns `false` if the existing container has a different chunk list. The caller must then
+    /// store the chunks in packs.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or if the chunk list is invalid.
+    pub fn create_container(
+        &self,
+        sha256: Sha256,
+        chunks: &[ChunkRef],
+    ) -> Result<bool, ChunkError> {
+        let _guard = self.lock_maintenance();
+        {
+            let t = self.table();
+            let slot = t.slots.get(&sha256);
+            if let Some(c) = slot.and_then(|s| t.containers.get(s)) {
+                return Ok(c.has_chunk_list(chunks));
+            }
+        }
+        let mut c = ChunkContainer::new(sha256, chunks);
+        if !container::is_valid_chunk_list(chunks, c.len) {
+            return Err(ChunkError::ManifestMismatch(sha256));
+        }
+        let data = container::data_path(&self.dir, &sha256);
+        // Unlink instead of truncating: a leftover file may be hard-linked to a file still being
+        // written.
+        let done = disk::remove(&data).and_then(|()| {
+            c.write_sidecar(&self.dir, false)?;
+            c.publish_sidecar(&self.dir)?;
+            let file = disk::create(&data)?;
+            disk::set_len(&data, &file, c.len)?;
+            disk::sync(&data, &file)?;
+            disk::sync_dir(&self.dir.join("containers"))
+        });
+        if let Err(e) = done {
+            let sidecar = container::sidecar_path(&self.dir, &sha256);
+            let _cleanup = (disk::remove(&data), disk::remove(&sidecar));
+            return Err(io_error("create a container")(e));
+        }
+        self.table().add_container(c);
+        Ok(true)
+    }
+
+    /// Writes a chunk into a container. The chunk is readable immediately, but survives a restart
+    /// only after [`ChunkStore::flush`]. Zero chunks stay holes.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, an unknown container or index, or a hash mismatch.
+    pub fn fill(&self, sha256: &Sha256, index: u32, bytes: &[u8]) -> Result<(), ChunkError> {
+        let (slot, chunk, at, is_present) = self.locate_in_container(sha256, index)?;
+        // Verify even if present: the caller may have a different chunk list for the same SHA-256.
+        if bytes.len() != chunk.len as usize || ChunkId::of(bytes) != chunk.id {
+            return Err(ChunkError::Mismatch(chunk.id));
+        }
+        if is_present {
+            return Ok(());
+        }
+        self.fill_verified(sha256, slot, index, (&chunk, at), bytes)
+    }
+
+    /// Fills a container chunk from a copy elsewhere in the store. Returns `false` if the store has
+    /// no copy.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, an unknown container or index, or a damaged copy.
+    pub fn fill_from_store(&self, sha256: &Sha256, index: u32) -> Result<bool, ChunkError> {
+        let (slot, chunk, at, is_present) = self.locate_in_container(sha256, index)?;
+        if is_present {
+            return Ok(true);
+        }
+        let Some(bytes) = self.read(&chunk.id)? else {
+            return Ok(false);
+        };
+        if bytes.len() != chunk.len as usize {
+            return Err(ChunkError::Mismatch(chunk.id));
+        }
+        self.fill_verified(sha256, slot, index, (&chunk, at), &bytes)?;
+        Ok(true)
+    }
+
+    /// Returns the container slot, chunk, file offset and presence flag for a chunk index.
+    pub(super) fn locate_in_container(
+        &self,
+        sha256: &Sha256,
+        index: u32,
+    ) -> Result<(u32, ChunkRef, u64, bool), ChunkError> {
+        let absent = || ChunkError::NoSuchContainer(*sha256, index);
+        let t = self.table();
+        let slot = t.slots.get(sha256).copied();
+        let found = slot.and_then(|s| Some((s, t.containers.get(&s)?)));
+        let (slot, c) = found.filter(|(_, c)| !c.evicting).ok_or_else(absent)?;
+        let (chunk, at) = c.chunks.get(index as usize).copied().ok_or_else(absent)?;
+        Ok((slot, chunk, at, c.has(index)))
+    }
+
+    /// Writes verified bytes into a container.
+    fn fill_verified(
+        &self,
+        sha256: &Sha256,
+        slot: u32,
+        index: u32,
+        (chunk, at): (&ChunkRef, u64),
+        bytes: &[u8],
+    ) -> Result<(), ChunkError> {
+        let absent = || ChunkError::NoSuchContainer(*sha256, index);
+        let data = container::data_path(&self.dir, sha256);
+        let (file, faults) = {
+            let mut t = self.table();
+            let is_closed =
+                |t: &ChunkTable| t.containers.get(&slot).is_none_or(|c| c.file.is_none());
+            if is_closed(&t) && t.open_files() >= cache_capacity(OPEN_FILES_MAX) {
+                drop(t);
+                self.flush()?;
+                t = self.table();
+            }
+            let c = t.containers.get_mut(&slot).filter(|c| !c.evicting);
+            let c = c.ok_or_else(absent)?;
+            let file = match &c.file {
+                Some(file) => file.clone(),
+                None => Arc::new(disk::open(&data).map_err(io_error("open a container"))?),
+            };
+            c.file = Some(file.clone());
+            (file, c.sync_failures)
+        };
+        // Write without the table lock, then check for a concurrent eviction or sync failure.
+        let done = if bytes.iter().all(|b| *b == 0) {
+            disk::write_zeros(&data, &file, at, chunk.len)
+        } else {
+            disk::write(&data, &file, bytes, at)
+        };
+        let mut t = self.table();
+        let c = t.containers.get_mut(&slot).filter(|c| !c.evicting);
+        let c = c.ok_or_else(absent)?;
+        if let Err(e) = done {
+            if c.pending.is_empty() {
+                c.file = None;
+            }
+            return Err(io_error("fill a container")(e));
+        }
+        if c.sync_failures != faults {
+            let e = io::Error::other("a concurrent sync failed");
+            return Err(io_error("fill a container")(e));
+        }
+        // A concurrent flush may have dropped the descriptor. The next flush must sync the file
+        // again.
+        c.file = Some(file);
+        t.mark(slot, index, true);
+        if !t.holds(&chunk.id) {
+            t.set_location(chunk.id, Some(ChunkLocation::Container { slot, index }));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the file is stored as a complete container or, unless `as_container`, as
+    /// chunks.
+    fn is_stored(&self, chunked: &ChunkedFile, as_container: bool) -> bool {
+        let is_complete = {
+            let t = self.table();
+            let slot = t.slots.get(&chunked.sha256);
+            let c = slot.and_then(|s| t.containers.get(s));
+            // A container filled from a peer's manifest may hold different content under the same
+            // SHA-256.
+            c.is_some_and(|c| c.is_complete() && c.has_chunk_list(&chunked.chunks))
+        };
+        is_complete || (!as_container && self.missing_chunks(&chunked.chunks, 1).is_empty())
+    }
+
+    /// Durably moves the file at `path` into the store as a container, without copying.
+    ///
+    /// The file must be on the same file system, have no writers, and match `chunked`; the content
+    /// is not verified. The file is deleted instead if the content is already stored as a container
+    /// or, unless `as_container`, as chunks; damaged chunks are first repaired from the file. The
+    /// source directory is not synced. The maintenance lock is held for the rename, but not for the
+    /// data sync.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or a length mismatch. The file stays at `path`, unless a sync fails
+    /// after the file replaced a partial container. The container then holds the whole content.
+    pub fn adopt(
+        &self,
+        path: &Path,
+        chunked: &ChunkedFile,
+        as_container: bool,
+    ) -> Result<AdoptOutcome, ChunkError> {
+        let io = io_error("move a file into the chunk store");
+        let file = File::open(path).map_err(&io)?;
+        let len = file.metadata().map_err(&io)?.len();
+        if len != chunked.len || !container::is_valid_chunk_list(&chunked.chunks, len) {
+            return Err(ChunkError::ManifestMismatch(chunked.sha256));
+        }
+        if self.is_stored(chunked, as_container) {
+            self.mend_from(&file, chunked)?;
+            let guard = self.lock_maintenance();
+            self.flush_locked(&guard)?;
+            // The content may have been evicted before the lock was acquired.
+            if self.is_stored(chunked, as_container) {
+                disk::remove(path).map_err(&io)?;
+                return Ok(AdoptOutcome::AlreadyStored);
+            }
+        }
+        disk::sync(path, &file).map_err(&io)?;
+        let guard = self.lock_maintenance();
+        let found = {
+            let t = self.table();
+            let slot = t.slots.get(&chunked.sha256).copied();
+            slot.and_then(|s| Some((s, t.containers.get(&s)?.has_chunk_list(&chunked.chunks))))
+        };
+        if let Some((slot, true)) = found {
+            self.complete_container(path, slot, &chunked.sha256)
+                .map_err(&io)?;
+        } else {
+            self.install_container(&guard, path, chunked, found.is_some())?;
+        }
+        self.flush_locked(&guard)?;
+        Ok(AdoptOutcome::Container)
+    }
+
+    /// Replaces the data file of a partial container with the complete file. Existing marks stay
+    /// valid.
+    fn complete_container(&self, path: &Path, slot: u32, sha256: &Sha256) -> io::Result<()> {
+        disk::rename(path, &container::data_path(&self.dir, sha256))?;
+        disk::sync_dir(&self.dir.join("containers"))?;
+        let mut t = self.table();
+        let Some(c) = t.containers.get(&slot) else {
+            return Ok(());
+        };
+        let all = (0u32..).zip(&c.chunks);
+        let missing = all.filter(|(n, _)| !c.has(*n));
+        let missing: Vec<_> = missing.map(|(n, (p, _))| (n, p.id)).collect();
+        for (index, id) in missing {
+            t.mark(slot, index, true);
+            // Keep the copies in packs until the marks are durable.
+            if !t.holds(&id) {
+                t.set_location(id, Some(ChunkLocation::Container { slot, index }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Installs a file as a new container. Evicts any container built from a peer's different chunk
+    /// list for the same SHA-256. The evicted chunks may still be referenced and move into packs.
+    fn install_container(
+        &self,
+        guard: &MutexGuard<'_, ()>,
+        path: &Path,
+        chunked: &ChunkedFile,
+        replaces_existing: bool,
+    ) -> Result<(), ChunkError> {
+        let io = io_error("move a file into the chunk store");
+        let sha256 = chunked.sha256;
+        let mut c = ChunkContainer::new(sha256, &chunked.chunks);
+        let data = container::data_path(&self.dir, &sha256);
+        let sidecar = container::sidecar_path(&self.dir, &sha256);
+        // Write the sidecar first, so a full disk fails before any destructive step.
+        c.write_sidecar(&self.dir, true).map_err(&io)?;
+        if replaces_existing {
+            match self.evict_locked(guard, &sha256, None, &mut |_| true) {
+                Ok(gone) if gone.lost.is_empty() => {}
+                Ok(gone) => {
+                    let chunks = gone.lost.len();
+                    tracing::error!(%sha256, chunks, "the replaced container had damaged chunks");
+                }
+                Err(e) => {
+                    let _cleanup = disk::remove(&sidecar.with_extension("new"));
+                    return Err(e);
+                }
+            }
+        }
+        // Left behind by an eviction that failed to delete the file.
+        if data.exists() {
+            self.remove_files(&sha256).map_err(&io)?;
+        }
+        c.publish_sidecar(&self.dir).map_err(&io)?;
+        if let Err(e) = disk::rename(path, &data) {
+            let _cleanup = disk::remove(&sidecar);
+            return Err(io(e));
+        }
+        if let Err(e) = disk::sync_dir(&self.dir.join("containers")) {
+            let _cleanup = (disk::rename(&data, path), disk::remove(&sidecar));
+            return Err(io(e));
+        }
+        let mut t = self.table();
+        let slot = t.add_container(c);
+        t.prefer_container(slot);
+        Ok(())
+    }
+}
+
+fn pending_pack_flushes(t: &ChunkTable) -> Vec<PendingPackFlush> {
+    let due = t
+        .packs
+        .iter()
+        .filter(|(_, p)| !p.pending.is_empty() || p.needs_dir_sync);
+    due.map(|(n, p)| PendingPackFlush {
+        n: *n,
+        file: p.file.clone(),
+        end: p.end,
+        index_len: p.index_len,
+        records: pack::encode_records(&p.pending),
+        count: p.pending.len(),
+    })
+    .collect()
+}
+
+fn pending_container_flushes(t: &ChunkTable) -> Vec<PendingContainerFlush> {
+    let due = t.containers.iter().filter(|(_, c)| !c.pending.is_empty());
+    due.map(|(slot, c)| PendingContainerFlush {
+        slot: *slot,
+        sha256: c.sha256,
+        file: c.file.clone(),
+        sidecar_len: c.sidecar_len,
+        marks: container::encode_marks(&container::coalesce_marks(c.pending.clone())),
+        count: c.pending.len(),
+    })
+    .collect()
+}

@@ -1,0 +1,230 @@
+//! Reads whole files and byte ranges from the chunk store, and lists containers.
+//!
+//! Invariant: returned data is hash-verified, except for direct reads of a container file. The
+//! maximum-size zero chunk is always available without being stored. Threads: any.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::sync::LazyLock;
+use std::time::SystemTime;
+
+use super::container::{self, ChunkContainer};
+use super::{ChunkError, ChunkStore, disk, io_error};
+use crate::base::id::Oid;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::PositionedChunk;
+use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
+
+/// Maximum number of lookups per acquisition of the table lock.
+const LOOKUP_BATCH: usize = 4096;
+
+static ZERO_CHUNK_ID: LazyLock<ChunkId> =
+    LazyLock::new(|| ChunkId::of(&vec![0; CHUNK_BYTES_MAX as usize]));
+
+/// Returns whether `id` is the maximum-size zero chunk used for holes.
+pub(super) fn is_zero_chunk(id: &ChunkId) -> bool {
+    *id == *ZERO_CHUNK_ID
+}
+
+/// Size and last use of a container, for eviction decisions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContainerInfo {
+    /// The claimed hash of the file.
+    pub sha256: Sha256,
+    /// Length of the file.
+    pub len: u64,
+    /// Total size of the present chunks.
+    pub bytes: u64,
+    /// Time of the last fill or [`ChunkStore::container`] call.
+    pub last_used: SystemTime,
+}
+
+impl ChunkStore {
+    /// Opens a container for reading and updates the last-use time. The flag is true if the
+    /// container is complete.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn container(&self, sha256: &Sha256) -> Result<Option<(File, bool)>, ChunkError> {
+        self.open_container(sha256, |_| true)
+    }
+
+    /// Like [`ChunkStore::container`], but only if the container matches the manifest `head`. A
+    /// peer may claim a false SHA-256, so only the head ties the content to a manifest.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn container_matching(
+        &self,
+        sha256: &Sha256,
+        head: &Oid,
+    ) -> Result<Option<(File, bool)>, ChunkError> {
+        self.cache_head_id(sha256);
+        self.open_container(sha256, |c| c.head == Some(*head))
+    }
+
+    /// Returns the manifest head id of the container stored under `sha256`.
+    #[must_use]
+    pub fn container_head(&self, sha256: &Sha256) -> Option<Oid> {
+        self.cache_head_id(sha256);
+        let t = self.table();
+        t.containers.get(t.slots.get(sha256)?)?.head
+    }
+
+    /// Returns whether a complete or partial container with the given chunk list exists.
+    #[must_use]
+    pub fn has_container(&self, sha256: &Sha256, chunks: &[ChunkRef]) -> bool {
+        let t = self.table();
+        let slot = t.slots.get(sha256);
+        let found = slot.and_then(|s| t.containers.get(s));
+        found.is_some_and(|c| !c.evicting && c.has_chunk_list(chunks))
+    }
+
+    /// Computes and caches the manifest head id of a container. See [`manifest::head_id`].
+    pub(super) fn cache_head_id(&self, sha256: &Sha256) {
+        let (slot, chunked) = {
+            let t = self.table();
+            let slot = t.slots.get(sha256).copied();
+            let found = slot.and_then(|s| Some((s, t.containers.get(&s)?)));
+            match found.filter(|(_, c)| c.head.is_none()) {
+                Some((slot, c)) => (slot, c.to_chunked_file()),
+                None => return,
+            }
+        };
+        let head = manifest::head_id(&chunked);
+        if let Some(c) = self.table().containers.get_mut(&slot) {
+            c.head = Some(head);
+        }
+    }
+
+    fn open_container(
+        &self,
+        sha256: &Sha256,
+        accept: impl Fn(&ChunkContainer) -> bool,
+    ) -> Result<Option<(File, bool)>, ChunkError> {
+        let t = self.table();
+        let slot = t.slots.get(sha256).copied();
+        let found = slot.and_then(|s| t.containers.get(&s));
+        let Some(c) = found.filter(|c| !c.evicting && accept(c)) else {
+            return Ok(None);
+        };
+        let file = File::open(container::data_path(&self.dir, sha256));
+        let file = file.map_err(io_error("open a container"))?;
+        let is_complete = c.is_complete();
+        drop(t);
+        if let Err(e) = disk::touch(&container::sidecar_path(&self.dir, sha256)) {
+            tracing::debug!(%sha256, error = %e, "cannot update the last-use time of a container");
+        }
+        Ok(Some((file, is_complete)))
+    }
+
+    /// Lists complete and partial containers in arbitrary order. Costs a `stat` per container.
+    #[must_use]
+    pub fn containers(&self) -> Vec<ContainerInfo> {
+        let all: Vec<_> = {
+            let t = self.table();
+            let there = t.containers.values().filter(|c| !c.evicting);
+            there.map(|c| (c.sha256, c.len, c.bytes)).collect()
+        };
+        let held = |(sha256, len, bytes)| {
+            // Skip a concurrently evicted container.
+            let sidecar = fs::metadata(container::sidecar_path(&self.dir, &sha256)).ok()?;
+            Some(ContainerInfo {
+                sha256,
+                len,
+                bytes,
+                last_used: sidecar.modified().ok()?,
+            })
+        };
+        all.into_iter().filter_map(held).collect()
+    }
+
+    /// Returns the indexes of the first `limit` missing chunks, without reading any data.
+    #[must_use]
+    pub fn missing_chunks(&self, chunks: &[ChunkRef], limit: usize) -> Vec<usize> {
+        let mut out = Vec::new();
+        for (n, batch) in chunks.chunks(LOOKUP_BATCH).enumerate() {
+            let t = self.table();
+            for (m, p) in batch.iter().enumerate() {
+                if out.len() == limit {
+                    return out;
+                }
+                if !is_zero_chunk(&p.id) && !t.holds(&p.id) {
+                    out.push(n * LOOKUP_BATCH + m);
+                }
+            }
+        }
+        out
+    }
+
+    /// Reads a required chunk and checks the length.
+    fn read_required(&self, chunk: &ChunkRef) -> Result<Vec<u8>, ChunkError> {
+        let bytes = self.read(&chunk.id)?.ok_or(ChunkError::Missing(chunk.id))?;
+        if bytes.len() != chunk.len as usize {
+            return Err(ChunkError::Mismatch(chunk.id));
+        }
+        Ok(bytes)
+    }
+
+    /// Writes a chunk to `to` at offset `at`. Zero chunks are skipped, so the range must be a hole.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or if the chunk is missing or damaged.
+    pub fn copy_chunk(&self, chunk: &ChunkRef, at: u64, to: &File) -> Result<(), ChunkError> {
+        if is_zero_chunk(&chunk.id) && chunk.len == CHUNK_BYTES_MAX {
+            return Ok(());
+        }
+        let bytes = self.read_required(chunk)?;
+        if bytes.iter().all(|b| *b == 0) {
+            return Ok(());
+        }
+        to.write_all_at(&bytes, at)
+            .map_err(io_error("assemble a file from chunks"))
+    }
+
+    /// Replaces the content of `to` with `chunks`, leaving holes for zeros. Returns the length.
+    /// Does not sync.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or if a chunk is missing or damaged, leaving `to` incomplete.
+    pub fn copy_out(&self, chunks: &[ChunkRef], to: &File) -> Result<u64, ChunkError> {
+        let len = chunks.iter().map(|p| u64::from(p.len)).sum();
+        to.set_len(0)
+            .and_then(|()| to.set_len(len))
+            .map_err(io_error("assemble a file from chunks"))?;
+        let mut at = 0;
+        for p in chunks {
+            self.copy_chunk(p, at, to)?;
+            at += u64::from(p.len);
+        }
+        Ok(len)
+    }
+
+    /// Reads up to `len` bytes at file offset `from` out of consecutive chunks. Reads whole chunks
+    /// internally to verify the hashes.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or if a chunk is missing or damaged.
+    pub fn read_range(
+        &self,
+        chunks: &[PositionedChunk],
+        from: u64,
+        len: usize,
+    ) -> Result<Vec<u8>, ChunkError> {
+        let mut out = Vec::new();
+        for p in chunks {
+            let at = from + out.len() as u64;
+            if out.len() == len || at < p.at {
+                break;
+            }
+            if at >= p.end() {
+                continue;
+            }
+            let bytes = self.read_required(&p.chunk)?;
+            let skip = usize::try_from(at - p.at).unwrap_or(usize::MAX);
+            let rest = bytes.get(skip..).unwrap_or_default();
+            out.extend_from_slice(rest.get(..len - out.len()).unwrap_or(rest));
+        }
+        Ok(out)
+    }
+}

@@ -1,0 +1,120 @@
+//! Puts objects that a peer sends one by one into quarantine.
+//!
+//! Invariant: memory does not grow with the size of the objects, although a short delta can stand for
+//! a large tree.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{BUFFERED_BLOB_BYTES_MAX, IncomingError, OBJECTS_MAX, QuarantinedPack, format_error};
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::Oid;
+use crate::storage::git::check;
+use crate::storage::git::objects::{GitObject, MemoryStore, ObjectKind, id_of};
+use crate::storage::git::pack::{PackWriter, SharedRange};
+use crate::storage::git::repo::BareRepo;
+
+/// Further trees, commits and tags are read from the pack again.
+const KEPT_STRUCTURE_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 64 << 20 };
+/// The latest objects that are not in `structure` stay in memory, because they are the likely bases.
+const RECENT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 32 << 20 };
+
+/// A quarantined pack under construction. Dropping it leaves no files behind.
+#[derive(Debug)]
+pub struct QuarantineBuilder {
+    writer: PackWriter,
+    ids: BTreeSet<Oid>,
+    structure: MemoryStore,
+    structure_bytes: usize,
+    spilled: BTreeSet<Oid>,
+    recent: BytesLru<Oid, Arc<Vec<u8>>>,
+}
+
+impl QuarantineBuilder {
+    /// Starts a pack of exactly `count` objects.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or an impossible count.
+    pub fn new(repo: &BareRepo, count: u32) -> Result<Self, IncomingError> {
+        if count == 0 || count > OBJECTS_MAX {
+            return Err(format_error(format!("{count} objects")));
+        }
+        Ok(Self {
+            writer: PackWriter::create(&repo.incoming_dir(), count)?,
+            ids: BTreeSet::new(),
+            structure: MemoryStore::default(),
+            structure_bytes: 0,
+            spilled: BTreeSet::new(),
+            recent: BytesLru::new(RECENT_BYTES_MAX),
+        })
+    }
+
+    /// Hashes, checks and adds an object. `delta` has the distance of an earlier object, as for
+    /// [`Self::earlier`], and what the two share.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, and for a malformed or repeated object.
+    pub fn add(
+        &mut self,
+        kind: ObjectKind,
+        data: Vec<u8>,
+        delta: Option<(u32, &[SharedRange])>,
+    ) -> Result<(), IncomingError> {
+        let (id, position) = (id_of(kind, &data), self.ids.len());
+        if id.is_null() || !self.ids.insert(id) {
+            return Err(format_error("duplicate or colliding object"));
+        }
+        if kind != ObjectKind::Blob || data.len() as u64 <= BUFFERED_BLOB_BYTES_MAX {
+            check::object(&id, kind, &data)?;
+        }
+        match delta
+            .and_then(|(distance, shared)| Some((position.checked_sub(distance as usize)?, shared)))
+        {
+            Some(base) => self.writer.add_similar(id, kind, &data, base)?,
+            None => self.writer.add_with_id(id, kind, &data)?,
+        }
+        let (len, data) = (data.len(), Arc::new(data));
+        if kind != ObjectKind::Blob && self.structure_bytes + len <= KEPT_STRUCTURE_BYTES_MAX {
+            self.structure_bytes += len;
+            self.structure.insert(id, GitObject { kind, data });
+            return Ok(());
+        }
+        if kind != ObjectKind::Blob {
+            self.spilled.insert(id);
+        }
+        // A whole object is read back quickly.
+        if delta.is_some() {
+            self.recent
+                .put(id, data, len + size_of::<(Oid, GitObject)>());
+        }
+        Ok(())
+    }
+
+    /// Returns the content of an added object. The latest object has the distance 1.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if there is no such object.
+    pub fn earlier(&mut self, distance: u32) -> Result<Arc<Vec<u8>>, IncomingError> {
+        let position = self.ids.len().checked_sub(distance as usize);
+        let found = position.and_then(|at| Some((at, self.writer.id_at(at)?)));
+        let (position, id) = found.ok_or_else(|| format_error("a delta has no base"))?;
+        let kept = self.structure.staged(&id).map(|it| it.data);
+        match kept.or_else(|| self.recent.peek(&id).cloned()) {
+            Some(data) => Ok(data),
+            None => Ok(Arc::new(self.writer.read_back(position)?)),
+        }
+    }
+
+    /// Completes the pack.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if objects are missing from the count.
+    pub fn finish(self) -> Result<QuarantinedPack, IncomingError> {
+        Ok(QuarantinedPack {
+            pack: self.writer.close()?,
+            ids: self.ids,
+            structure: self.structure,
+            spilled: self.spilled,
+        })
+    }
+}

@@ -1,0 +1,673 @@
+//! Writes version 2 git packs. Pack and index are durable before becoming visible to git.
+//!
+//! Invariant: a pack appears under `objects/pack` atomically. The order is: write pack and index
+//! under `incoming/`, fsync both, rename the pack, rename the index, fsync the directory. git and
+//! gix find packs through the index, so a crash between the renames leaves an invisible pack for
+//! [`sweep`] to remove. Dropping an uninstalled pack deletes the files.
+//!
+//! After a failed fsync the kernel may discard dirty pages and report success on a retry. Such a
+//! pack is therefore deleted, and a retry writes a new file.
+
+mod delta;
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use flate2::{Compress, Compression, FlushCompress, Status};
+use tempfile::TempPath;
+
+pub use self::delta::SharedRange;
+use super::objects::{GitObject, ObjectKind, id_of};
+use crate::base::id::Oid;
+
+/// The most deltas between an object and a whole one. git's default is 50.
+const DELTA_DEPTH_MAX: u8 = 32;
+/// A smaller object is read faster whole, and a delta would save little.
+const DELTA_OBJECT_BYTES_MIN: usize = 1024;
+/// The type of an entry that is a delta against an earlier entry.
+const OFFSET_DELTA: u8 = 6;
+
+/// Makes temporary file names unique among concurrent writers.
+static SERIAL: AtomicU64 = AtomicU64::new(0);
+
+/// A pack being written under `incoming/`.
+pub struct PackWriter {
+    out: BufWriter<File>,
+    path: TempPath,
+    hash: gix::hash::Hasher,
+    offset: u64,
+    announced: u32,
+    entries: Vec<PackIndexEntry>,
+    deltas: DeltaEntries,
+    zlib: Compress,
+    scratch: Vec<u8>,
+}
+
+impl std::fmt::Debug for PackWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PackWriter")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PackIndexEntry {
+    id: Oid,
+    crc32: u32,
+    offset: u64,
+}
+
+/// The deltas of a pack that this process writes, by the offsets of their entries.
+#[derive(Debug, Default)]
+struct DeltaEntries(HashMap<u64, DeltaEntry>);
+
+#[derive(Debug, Clone, Copy)]
+struct DeltaEntry {
+    base_offset: u64,
+    /// The offset of the zlib stream.
+    data_offset: u64,
+    kind: ObjectKind,
+    object_len: usize,
+    depth: u8,
+}
+
+impl DeltaEntries {
+    /// Reads an object, which may be a delta.
+    fn read(&self, file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
+        let Some(entry) = self.0.get(&offset) else {
+            return read_entry(file, offset);
+        };
+        let (kind, base) = self.read(file, entry.base_offset)?;
+        let mut instructions = Vec::new();
+        inflate(file, entry.data_offset, &mut instructions)?;
+        Ok((kind, delta::apply(&base, &instructions)?))
+    }
+}
+
+/// A complete pack, not yet durable. Received packs are verified before paying for an fsync.
+#[derive(Debug)]
+pub struct WrittenPack {
+    file: File,
+    pack: TempPath,
+    checksum: Oid,
+    /// Sorted by id.
+    entries: Vec<PackIndexEntry>,
+    deltas: DeltaEntries,
+    bytes: u64,
+}
+
+/// A pack and its index, written and fsynced, not yet visible.
+#[derive(Debug)]
+pub struct SyncedPack {
+    pack: TempPath,
+    idx: TempPath,
+    name: String,
+    entries: Vec<PackIndexEntry>,
+    /// Whether [`read_entry`] can read every object.
+    pub(super) is_whole: bool,
+    /// Size of the pack.
+    pub bytes: u64,
+}
+
+impl PackWriter {
+    /// Starts a pack of exactly `count` objects in the directory `incoming`.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn create(incoming: &Path, count: u32) -> io::Result<Self> {
+        fs::create_dir_all(incoming)?;
+        let n = SERIAL.fetch_add(1, Ordering::Relaxed);
+        let path = incoming.join(format!("{}-{n}.pack", std::process::id()));
+        let mut options = File::options();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)?;
+        let path = TempPath::try_from_path(path)?;
+        let mut w = Self {
+            out: BufWriter::with_capacity(256 << 10, file),
+            path,
+            hash: gix::hash::hasher(gix::hash::Kind::Sha1),
+            offset: 0,
+            announced: count,
+            entries: Vec::with_capacity((count as usize).min(1 << 16)),
+            deltas: DeltaEntries::default(),
+            zlib: Compress::new(Compression::new(1), true),
+            scratch: Vec::new(),
+        };
+        let mut header = *b"PACK\0\0\0\x02\0\0\0\0";
+        if let Some(n) = header.get_mut(8..12) {
+            n.copy_from_slice(&count.to_be_bytes());
+        }
+        w.emit(&header)?;
+        Ok(w)
+    }
+
+    fn emit(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hash.update(bytes);
+        self.offset += bytes.len() as u64;
+        self.out.write_all(bytes)
+    }
+
+    /// Adds an object and returns the id.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add(&mut self, kind: ObjectKind, data: &[u8]) -> io::Result<Oid> {
+        let id = id_of(kind, data);
+        self.add_with_id(id, kind, data)?;
+        Ok(id)
+    }
+
+    /// Adds an object with a precomputed id.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add_with_id(&mut self, id: Oid, kind: ObjectKind, data: &[u8]) -> io::Result<()> {
+        let mut entry = std::mem::take(&mut self.scratch);
+        entry.clear();
+        write_entry_header(kind, data.len() as u64, &mut entry);
+        self.zlib.reset();
+        deflate(&mut self.zlib, data, &mut entry)?;
+        let done = self.add_compressed(id, &entry);
+        self.scratch = entry;
+        done
+    }
+
+    /// Adds an object that shares ranges with the object at a position, as a delta if that pays.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or if there is no such object.
+    pub fn add_similar(
+        &mut self,
+        id: Oid,
+        kind: ObjectKind,
+        data: &[u8],
+        (position, shared): (usize, &[SharedRange]),
+    ) -> io::Result<()> {
+        if data.len() < DELTA_OBJECT_BYTES_MIN {
+            return self.add_with_id(id, kind, data);
+        }
+        let base_offset = self
+            .entries
+            .get(position)
+            .ok_or(io::ErrorKind::NotFound)?
+            .offset;
+        let (base_kind, base_len, depth) = match self.deltas.0.get(&base_offset) {
+            Some(base) => (base.kind, base.object_len, base.depth + 1),
+            None => {
+                self.out.flush()?;
+                let (kind, len, _) = read_entry_header(self.out.get_ref(), base_offset)?;
+                (kind, usize::try_from(len).map_err(io::Error::other)?, 1)
+            }
+        };
+        // A delta has the kind of its base.
+        if base_kind != kind || depth > DELTA_DEPTH_MAX {
+            return self.add_with_id(id, kind, data);
+        }
+        let (instructions, mut entry) = (delta::encode(base_len, data, shared), Vec::new());
+        write_type_and_size(OFFSET_DELTA, instructions.len() as u64, &mut entry);
+        delta::write_distance(self.offset - base_offset, &mut entry);
+        let described = DeltaEntry {
+            base_offset,
+            data_offset: self.offset + entry.len() as u64,
+            kind,
+            object_len: data.len(),
+            depth,
+        };
+        self.deltas.0.insert(self.offset, described);
+        self.zlib.reset();
+        deflate(&mut self.zlib, &instructions, &mut entry)?;
+        self.add_compressed(id, &entry)
+    }
+
+    /// Adds an encoded pack entry: header and zlib stream.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add_compressed(&mut self, id: Oid, entry: &[u8]) -> io::Result<()> {
+        self.entries.push(PackIndexEntry {
+            id,
+            crc32: crc32fast::hash(entry),
+            offset: self.offset,
+        });
+        self.emit(entry)
+    }
+
+    /// Returns the id of the object that was added at this position.
+    #[must_use]
+    pub fn id_at(&self, position: usize) -> Option<Oid> {
+        self.entries.get(position).map(|entry| entry.id)
+    }
+
+    /// Reads the object that was added at this position.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or if there is no such object.
+    pub fn read_back(&mut self, position: usize) -> io::Result<Vec<u8>> {
+        let entry = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
+        self.out.flush()?;
+        Ok(self.deltas.read(self.out.get_ref(), entry.offset)?.1)
+    }
+
+    /// Writes the trailer and the index, then fsyncs pack and index.
+    ///
+    /// # Errors
+    /// See [`Self::close`] and [`WrittenPack::index_and_sync`].
+    pub fn finish(self) -> io::Result<SyncedPack> {
+        self.close()?.index_and_sync()
+    }
+
+    /// Writes the trailer.
+    ///
+    /// # Errors
+    /// Fails on I/O errors or if the object count differs from the declared count.
+    pub fn close(mut self) -> io::Result<WrittenPack> {
+        if self.entries.len() != self.announced as usize {
+            let why = format!(
+                "pack header declares {} objects, but {} were added",
+                self.announced,
+                self.entries.len()
+            );
+            return Err(io::Error::other(why));
+        }
+        let hash = std::mem::replace(&mut self.hash, gix::hash::hasher(gix::hash::Kind::Sha1));
+        let checksum = hash.try_finalize().map_err(io::Error::other)?;
+        self.out.write_all(checksum.as_slice())?;
+        let bytes = self.offset + 20;
+        let file = self
+            .out
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)?;
+        self.entries.sort_unstable_by_key(|e| e.id);
+        Ok(WrittenPack {
+            file,
+            pack: self.path,
+            checksum,
+            entries: self.entries,
+            deltas: self.deltas,
+            bytes,
+        })
+    }
+}
+
+impl WrittenPack {
+    /// Reads an object from the pack, if present.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn read(&self, id: &Oid) -> io::Result<Option<(ObjectKind, Vec<u8>)>> {
+        let Ok(at) = self.entries.binary_search_by_key(id, |e| e.id) else {
+            return Ok(None);
+        };
+        let offset = self.entries.get(at).map_or(0, |e| e.offset);
+        self.deltas.read(&self.file, offset).map(Some)
+    }
+
+    /// Whether an object is in the pack.
+    #[must_use]
+    pub fn contains(&self, id: &Oid) -> bool {
+        self.entries.binary_search_by_key(id, |e| e.id).is_ok()
+    }
+
+    /// Writes the index, then fsyncs pack and index concurrently so the file system can use a
+    /// single journal commit.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn index_and_sync(self) -> io::Result<SyncedPack> {
+        let idx = TempPath::try_from_path(self.pack.with_extension("idx"))?;
+        let index = write_index(&idx, &self.entries, &self.checksum)?;
+        std::thread::scope(|s| {
+            let other = s.spawn(|| index.sync_all());
+            let own = self.file.sync_all();
+            let other = other
+                .join()
+                .unwrap_or_else(|_| Err(io::Error::other("the pack index sync thread panicked")));
+            own.and(other)
+        })?;
+        Ok(SyncedPack {
+            pack: self.pack,
+            idx,
+            name: format!("pack-{}", self.checksum),
+            entries: self.entries,
+            is_whole: self.deltas.0.is_empty(),
+            bytes: self.bytes,
+        })
+    }
+}
+
+impl SyncedPack {
+    /// Returns the object ids and offsets, sorted by id.
+    pub(super) fn offsets(&self) -> impl Iterator<Item = (Oid, u64)> + '_ {
+        self.entries.iter().map(|e| (e.id, e.offset))
+    }
+
+    /// Returns the temporary path of the pack.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.pack
+    }
+
+    /// Durably moves the pack into `pack_dir`.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. The pack is then removed, because the directory entries may not be
+    /// durable. A retry must write a new pack.
+    pub fn install(self, pack_dir: &Path) -> io::Result<()> {
+        let to = |ext: &str| pack_dir.join(format!("{}.{ext}", self.name));
+        let (pack, idx) = (to("pack"), to("idx"));
+        // An identical pack may already be installed and must survive a failure here.
+        let known = idx.exists();
+        let persist = |from: TempPath, to: &Path| from.persist(to).map_err(|e| e.error);
+        let done = File::open(pack_dir).and_then(|dir| {
+            persist(self.pack, &pack)?;
+            persist(self.idx, &idx)?;
+            dir.sync_all()
+        });
+        if done.is_err() && !known {
+            for path in [idx, pack] {
+                match fs::remove_file(&path) {
+                    Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                        tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
+                    }
+                    _ => {}
+                }
+            }
+        }
+        done
+    }
+}
+
+/// Reads a file from an offset without moving the shared file position.
+pub(super) struct PackOffsetReader<'a> {
+    pub(super) file: &'a File,
+    pub(super) at: u64,
+}
+
+impl Read for PackOffsetReader<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let n = rustix::io::retry_on_intr(|| rustix::io::pread(self.file, &mut *buf, self.at))?;
+        self.at += n as u64;
+        Ok(n)
+    }
+}
+
+/// Returns the kind, size and zlib stream offset of a pack entry.
+///
+/// # Errors
+/// Fails on I/O errors or if the entry is truncated or a delta.
+pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectKind, u64, u64)> {
+    let mut head = [0; 16];
+    let n = PackOffsetReader { file, at: offset }.read(&mut head)?;
+    let mut bytes = head.iter().take(n).copied().zip(1u64..);
+    let short = || io::Error::other("truncated pack entry header");
+    let (first, mut used) = bytes.next().ok_or_else(short)?;
+    let kind = match (first >> 4) & 7 {
+        1 => ObjectKind::Commit,
+        2 => ObjectKind::Tree,
+        3 => ObjectKind::Blob,
+        4 => ObjectKind::Tag,
+        _ => {
+            return Err(io::Error::other(
+                "pack entry is a delta or has an unknown type",
+            ));
+        }
+    };
+    let mut size = u64::from(first & 15);
+    let (mut shift, mut more) = (4, first & 0x80 != 0);
+    while more {
+        let (b, n) = bytes.next().ok_or_else(short)?;
+        size |= u64::from(b & 0x7f) << shift;
+        shift += 7;
+        more = b & 0x80 != 0;
+        used = n;
+    }
+    Ok((kind, size, offset + used))
+}
+
+/// Reads an object from a pack.
+///
+/// # Errors
+/// Fails on I/O errors or if the entry is corrupt or a delta.
+pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
+    let (kind, size, at) = read_entry_header(file, offset)?;
+    let mut data = Vec::with_capacity(usize::try_from(size).map_err(io::Error::other)?);
+    inflate(file, at, &mut data)?;
+    if data.len() as u64 != size {
+        return Err(io::Error::other(
+            "object size differs from the pack entry header",
+        ));
+    }
+    Ok((kind, data))
+}
+
+fn inflate(file: &File, at: u64, out: &mut Vec<u8>) -> io::Result<()> {
+    let from = io::BufReader::new(PackOffsetReader { file, at });
+    flate2::bufread::ZlibDecoder::new(from)
+        .read_to_end(out)
+        .map(drop)
+}
+
+/// Removes crash leftovers: everything under `incoming`, temporary files, packs without an index,
+/// and indexes without a pack.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn sweep(incoming: &Path, pack_dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(incoming)?;
+    for e in fs::read_dir(incoming)? {
+        let p = e?.path();
+        if p.is_dir() {
+            // An orphaned git process may still be writing here. Failure is harmless: names are
+            // never reused.
+            if let Err(e) = fs::remove_dir_all(&p) {
+                tracing::warn!(path = %p.display(), error = %e, "cannot remove leftover directory");
+            }
+        } else {
+            remove(&p)?;
+        }
+    }
+    for e in fs::read_dir(pack_dir)? {
+        let p = e?.path();
+        let without = |own: &str, other: &str| {
+            p.extension().is_some_and(|x| x == own) && !p.with_extension(other).exists()
+        };
+        let lone = without("pack", "idx") || without("idx", "pack") || without("rev", "pack");
+        let temporary = p
+            .file_name()
+            .map(std::ffi::OsStr::to_string_lossy)
+            .is_some_and(|n| n.starts_with("tmp_") || n.starts_with(".tmp-"));
+        if lone || temporary {
+            remove(&p)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a file if present. An orphaned git process may be cleaning up concurrently.
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Encodes `objects` as an in-memory pack.
+///
+/// # Errors
+/// Fails if the object count exceeds the limit of the pack format.
+pub fn encode(objects: &[(Oid, GitObject)]) -> io::Result<Vec<u8>> {
+    let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
+    let mut out = b"PACK\0\0\0\x02".to_vec();
+    out.extend_from_slice(&count.to_be_bytes());
+    let mut z = Compress::new(Compression::new(1), true);
+    for (_, o) in objects {
+        write_entry_header(o.kind, o.data.len() as u64, &mut out);
+        z.reset();
+        deflate(&mut z, &o.data, &mut out)?;
+    }
+    let mut hash = gix::hash::hasher(gix::hash::Kind::Sha1);
+    hash.update(&out);
+    let sum = hash.try_finalize().map_err(io::Error::other)?;
+    out.extend_from_slice(sum.as_slice());
+    Ok(out)
+}
+
+/// Appends the type and size header of a pack entry.
+pub fn write_entry_header(kind: ObjectKind, size: u64, out: &mut Vec<u8>) {
+    let code: u8 = match kind {
+        ObjectKind::Commit => 1,
+        ObjectKind::Tree => 2,
+        ObjectKind::Blob => 3,
+        ObjectKind::Tag => 4,
+    };
+    write_type_and_size(code, size, out);
+}
+
+fn write_type_and_size(code: u8, size: u64, out: &mut Vec<u8>) {
+    let low = |n: u64, mask: u64| u8::try_from(n & mask).unwrap_or(0);
+    let mut byte = (code << 4) | low(size, 0x0f);
+    let mut rest = size >> 4;
+    while rest > 0 {
+        out.push(byte | 0x80);
+        byte = low(rest, 0x7f);
+        rest >>= 7;
+    }
+    out.push(byte);
+}
+
+pub(super) fn deflate(z: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    let start = z.total_in();
+    loop {
+        let done = usize::try_from(z.total_in() - start).map_err(io::Error::other)?;
+        let rest = data.get(done..).unwrap_or_default();
+        out.reserve((rest.len() / 2).max(256));
+        let status = z
+            .compress_vec(rest, out, FlushCompress::Finish)
+            .map_err(io::Error::other)?;
+        if status == Status::StreamEnd {
+            return Ok(());
+        }
+    }
+}
+
+/// Writes a pack index without syncing. `entries` must be sorted by id.
+fn write_index(path: &Path, entries: &[PackIndexEntry], pack: &Oid) -> io::Result<File> {
+    let mut b = Vec::with_capacity(1032 + entries.len() * 28 + 40);
+    b.extend_from_slice(b"\xfftOc\0\0\0\x02");
+    // Fan-out table: cumulative object count by the first byte of the id.
+    let mut seen = 0u32;
+    let mut rest = entries.iter().peekable();
+    for first in 0..=255u8 {
+        while rest.next_if(|e| e.id.first_byte() <= first).is_some() {
+            seen += 1;
+        }
+        b.extend_from_slice(&seen.to_be_bytes());
+    }
+    for e in entries.iter() {
+        b.extend_from_slice(e.id.as_slice());
+    }
+    for e in entries.iter() {
+        b.extend_from_slice(&e.crc32.to_be_bytes());
+    }
+    // Offsets of 2 GiB and above go into a separate table of 64-bit values.
+    let mut far = Vec::new();
+    for e in entries.iter() {
+        let small = u32::try_from(e.offset).ok().filter(|o| *o < 1 << 31);
+        let word = small.unwrap_or_else(|| {
+            far.push(e.offset);
+            u32::try_from(far.len() - 1).unwrap_or(0) | 1 << 31
+        });
+        b.extend_from_slice(&word.to_be_bytes());
+    }
+    for o in far {
+        b.extend_from_slice(&o.to_be_bytes());
+    }
+    b.extend_from_slice(pack.as_slice());
+    let mut h = gix::hash::hasher(gix::hash::Kind::Sha1);
+    h.update(&b);
+    b.extend_from_slice(h.try_finalize().map_err(io::Error::other)?.as_slice());
+    let mut f = File::create(path)?;
+    f.write_all(&b)?;
+    Ok(f)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn git_accepts_our_packs() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let mut w = PackWriter::create(&repo.incoming_dir(), 3).unwrap();
+        let blob = w.add(ObjectKind::Blob, b"hello\n").unwrap();
+        let big: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
+        w.add(ObjectKind::Blob, &big).unwrap();
+        let mut tree = b"100644 a\0".to_vec();
+        tree.extend_from_slice(blob.as_slice());
+        w.add(ObjectKind::Tree, &tree).unwrap();
+        let synced = w.finish().unwrap();
+        repo.install(synced).unwrap();
+        let out = Command::new("git")
+            .args(["fsck", "--strict", "--full"])
+            .current_dir(repo.path())
+            .output()
+            .unwrap();
+        assert!(out.status.success(), "{out:?}");
+        use crate::storage::git::objects::ObjectStore;
+        assert_eq!(
+            repo.get(&blob, ObjectKind::Blob).unwrap().as_slice(),
+            b"hello\n"
+        );
+    }
+
+    #[test]
+    fn failed_install_cleans_up_and_keeps_existing_packs() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let synced = |data: &[u8]| {
+            let mut w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
+            w.add(ObjectKind::Blob, data).unwrap();
+            w.finish().unwrap()
+        };
+        let names = || {
+            let all = fs::read_dir(repo.pack_dir()).unwrap();
+            all.map(|e| e.unwrap().file_name()).collect::<Vec<_>>()
+        };
+        // Make the rename of the index fail.
+        let pack = synced(b"one");
+        let name = repo.pack_dir().join(format!("{}.idx", pack.name));
+        fs::remove_file(&pack.idx).unwrap();
+        pack.install(&repo.pack_dir()).unwrap_err();
+        assert!(names().is_empty() && !name.exists(), "{:?}", names());
+        // Fail again, with an identical pack already installed.
+        synced(b"one").install(&repo.pack_dir()).unwrap();
+        let before = names();
+        let pack = synced(b"one");
+        fs::remove_file(&pack.idx).unwrap();
+        pack.install(&repo.pack_dir()).unwrap_err();
+        assert_eq!(names(), before);
+        assert_eq!(fs::read_dir(repo.incoming_dir()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_short_pack_is_refused_and_a_sweep_clears_leftovers() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = crate::storage::git::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
+        assert!(w.finish().is_err());
+        let lone = repo.pack_dir().join("pack-0000.pack");
+        fs::write(&lone, b"x").unwrap();
+        sweep(&repo.incoming_dir(), &repo.pack_dir()).unwrap();
+        assert!(!lone.exists());
+        assert_eq!(fs::read_dir(repo.incoming_dir()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,240 @@
+//! Removes objects from a repository by packing those that stay and deleting all other packs.
+//!
+//! Invariant: the removal is all or nothing. A stored tree is trusted to have its entries, so a
+//! half-finished removal would corrupt later commits. The file `pruning` therefore lists the files
+//! to delete, and the next start completes the deletion after a crash.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::MutexGuard;
+
+use super::gc::install;
+use super::repack::{discard_partial_packs, git, run_at_low_priority, stdout_or_error};
+use super::repo::{BareRepo, RemovalPermit};
+use crate::base::durable;
+use crate::base::id::Oid;
+
+const INTENT_FILE: &str = "pruning";
+/// git groups objects for its delta search by the last bytes of their names.
+const NAME_BYTES: usize = 16;
+
+/// Objects with their names, as input for git.
+#[derive(Debug, Default)]
+pub struct ObjectList(Vec<u8>);
+
+impl ObjectList {
+    /// Adds an object under its name in a tree.
+    pub fn push(&mut self, id: &Oid, name: &[u8]) {
+        self.0.extend(format!("{id} ").bytes());
+        let tail = name.iter().skip(name.len().saturating_sub(NAME_BYTES));
+        self.0.extend(tail.filter(|byte| byte.is_ascii_graphic()));
+        self.0.push(b'\n');
+    }
+
+    /// Returns the bytes that the objects take in their packs.
+    ///
+    /// # Errors
+    /// Fails if git does.
+    pub fn disk_bytes(&self, repo: &BareRepo) -> io::Result<u64> {
+        let format = "--batch-check=%(objectsize:disk) %(rest)";
+        let out = self.feed(git(repo.path()).args(["cat-file", "--buffer", format]))?;
+        let size = |line: &str| {
+            line.split_once(' ')
+                .filter(|it| it.1 != "missing")?
+                .0
+                .parse::<u64>()
+                .ok()
+        };
+        Ok(out.lines().filter_map(size).sum())
+    }
+
+    fn feed(&self, command: &mut Command) -> io::Result<String> {
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(Stdio::piped()).spawn()?;
+        let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(move || input.write_all(&self.0));
+            let out = stdout_or_error(child.wait_with_output()?)?;
+            writer.join().map_err(|_| io::ErrorKind::BrokenPipe)??;
+            Ok(String::from_utf8_lossy(&out).into_owned())
+        })
+    }
+}
+
+/// No repack runs while the lock is held.
+#[derive(Debug)]
+pub struct PruneLock<'a>(#[expect(dead_code, reason = "held for its drop")] MutexGuard<'a, ()>);
+
+/// Waits for a running repack, and prevents further ones.
+#[must_use]
+pub fn lock(repo: &BareRepo) -> PruneLock<'_> {
+    PruneLock(repo.lock_packing())
+}
+
+/// The new packs of a removal, by the paths of their indexes.
+#[derive(Debug, Default)]
+pub struct KeptPacks(BTreeSet<PathBuf>);
+
+impl KeptPacks {
+    /// Durably packs objects that stay. The caller must hold the [`PruneLock`].
+    ///
+    /// # Errors
+    /// Fails on I/O or git errors, without losing objects.
+    pub fn add(
+        &mut self,
+        repo: &BareRepo,
+        objects: &ObjectList,
+        in_background: bool,
+    ) -> io::Result<()> {
+        let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
+        let pack = || {
+            objects.feed(
+                git(repo.path())
+                    .args([
+                        "-c",
+                        "pack.windowMemory=64m",
+                        "-c",
+                        "pack.deltaCacheSize=64m",
+                    ])
+                    .args(["-c", "core.bigFileThreshold=16m"])
+                    .args(["pack-objects", "-q", "--non-empty", "--delta-base-offset"])
+                    .arg(scratch.path().join("pack")),
+            )
+        };
+        let hashes = match in_background {
+            true => run_at_low_priority(pack)?,
+            false => pack(),
+        };
+        let hashes = hashes.inspect_err(|_| discard_partial_packs(repo.path()))?;
+        for name in hashes.split_whitespace().map(|hash| format!("pack-{hash}")) {
+            let (from, to) = (scratch.path().join(&name), repo.pack_dir().join(&name));
+            self.0.insert(install(&from, &to)?);
+        }
+        durable::sync_dir(&repo.pack_dir())
+    }
+
+    /// Deletes all other packs and all loose objects. `shallow` lists the kept commits that lose a
+    /// parent. No thread may add a pack meanwhile.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. The next start finishes a deletion that has begun.
+    pub fn remove_others(
+        &self,
+        repo: &BareRepo,
+        shallow: HashSet<Oid>,
+        _: &RemovalPermit,
+    ) -> io::Result<()> {
+        let objects = repo.path().join("objects");
+        let mut doomed = String::from("info/commit-graph\n");
+        for dir in fs::read_dir(&objects)? {
+            let dir = dir?.file_name().to_string_lossy().into_owned();
+            if dir != "pack" && dir.len() != 2 {
+                continue;
+            }
+            for file in fs::read_dir(objects.join(&dir))? {
+                let file = file?;
+                if !self.0.contains(&file.path().with_extension("idx")) {
+                    doomed += &format!("{dir}/{}\n", file.file_name().to_string_lossy());
+                }
+            }
+        }
+        repo.add_shallow(shallow.iter().copied())?;
+        durable::replace(&repo.path().join(INTENT_FILE), doomed.as_bytes(), 0o600)?;
+        // A reader that misses an object must already see the new count.
+        repo.forget_removed_objects();
+        let deleted = repo.replace_packs(|| finish(repo.path()));
+        repo.forget_removed_objects();
+        deleted?;
+        repo.edit_shallow(|all| *all = shallow)
+    }
+}
+
+/// Deletes the files that an unfinished removal has listed.
+pub(super) fn finish(repo: &Path) -> io::Result<()> {
+    let intent = repo.join(INTENT_FILE);
+    let list = match fs::read_to_string(&intent) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        list => list?,
+    };
+    let mut files: Vec<PathBuf> = list
+        .lines()
+        .map(|it| repo.join("objects").join(it))
+        .collect();
+    // Readers find a pack through its index.
+    files.sort_by_key(|file| file.extension().is_none_or(|it| it != "idx"));
+    let mut dirs = BTreeSet::new();
+    for file in &files {
+        match fs::remove_file(file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => dirs.extend(file.parent().filter(|dir| dir.exists())),
+        }
+    }
+    dirs.into_iter().try_for_each(durable::sync_dir)?;
+    fs::remove_file(intent)?;
+    durable::sync_dir(repo)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::storage::git::objects::{ObjectKind, ObjectStore};
+
+    fn repo_with_blobs(dir: &Path) -> (BareRepo, [Oid; 3]) {
+        let repo = BareRepo::create(&dir.join("r")).unwrap();
+        let ids = [1, 2, 3].map(|n| repo.put(ObjectKind::Blob, vec![n; 100]).unwrap());
+        (repo, ids)
+    }
+
+    #[test]
+    fn only_listed_objects_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, ids) = repo_with_blobs(dir.path());
+        // Fill the cache of decoded objects.
+        repo.get(&ids[1], ObjectKind::Blob).unwrap();
+        let (mut list, mut packs) = (ObjectList::default(), KeptPacks::default());
+        list.push(&ids[0], b"a name\nwith a break");
+        assert!((1..100).contains(&list.disk_bytes(&repo).unwrap()));
+        packs.add(&repo, &list, false).unwrap();
+        let permit = repo.permit_removal(Duration::ZERO).unwrap();
+        packs.remove_others(&repo, HashSet::new(), &permit).unwrap();
+        for repo in [&repo, &BareRepo::open(repo.path()).unwrap()] {
+            assert_eq!(ids.map(|id| repo.has(&id).unwrap()), [true, false, false]);
+        }
+    }
+
+    #[test]
+    fn a_read_starts_again_only_after_a_removal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, ids) = repo_with_blobs(dir.path());
+        let runs = std::cell::Cell::new(0);
+        let result = repo.read_across_removals(|| {
+            if runs.replace(runs.get() + 1) == 0 {
+                let permit = repo.permit_removal(Duration::ZERO).unwrap();
+                let removed = KeptPacks::default().remove_others(&repo, HashSet::new(), &permit);
+                removed.unwrap();
+            }
+            repo.get(&ids[0], ObjectKind::Blob)
+        });
+        assert_eq!((result.is_err(), runs.get()), (true, 2));
+    }
+
+    #[test]
+    fn opening_finishes_an_interrupted_removal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, ids) = repo_with_blobs(dir.path());
+        let files = fs::read_dir(repo.pack_dir())
+            .unwrap()
+            .map(|it| it.unwrap().file_name());
+        let list: Vec<String> = files.map(|it| format!("pack/{}", it.display())).collect();
+        fs::write(repo.path().join(INTENT_FILE), list.join("\n")).unwrap();
+        fs::remove_file(repo.path().join("objects").join(&list[0])).unwrap();
+        let reopened = BareRepo::open(repo.path()).unwrap();
+        assert_eq!(ids.map(|id| reopened.has(&id).unwrap()), [false; 3]);
+        assert!(!repo.path().join(INTENT_FILE).exists());
+    }
+}

@@ -1,0 +1,398 @@
+//! Keeps the pack count low, because commits add packs and a lookup may search every pack. Also turns
+//! the versions of a file or directory that changes often into deltas.
+//!
+//! git searches for deltas during a repack, at the lowest priority. For multi-MiB files under
+//! constant modification, new packs arrive faster than the search proceeds. If the backlog grows
+//! too large, the repack restarts without delta search, leaving the deltas to a later repack.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::repo::BareRepo;
+use crate::base::durable;
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+
+/// A higher pack count triggers a repack.
+pub const REPACK_THRESHOLD: usize = 200;
+/// A higher pack count disables the delta search.
+const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
+/// A higher pack count makes the repack run at normal priority.
+const LOW_PRIORITY_PACKS_MAX: usize = 3000;
+/// Interval for checking the pack count during a repack.
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
+
+/// A pack with more objects is probably new content, for which there are no deltas to find.
+const REWRITE_OBJECTS_MAX: usize = 32;
+/// So many packs of single changes, with so many bytes, trigger a repack.
+const REWRITE_PACKS_MIN: u32 = 8;
+const REWRITE_BYTES_MIN: u64 = 8 << 20;
+
+/// Counts the packs of single changes since the last repack. Each has whole versions of what changed.
+#[derive(Debug, Default)]
+pub(super) struct RewriteCount {
+    packs: u32,
+    bytes: u64,
+}
+
+impl RewriteCount {
+    pub(super) fn count_pack(&mut self, objects: usize, bytes: u64) {
+        if objects <= REWRITE_OBJECTS_MAX {
+            (self.packs, self.bytes) = (self.packs.saturating_add(1), self.bytes + bytes);
+        }
+    }
+}
+
+/// Returns whether a repack is likely to save much space.
+#[must_use]
+pub fn has_many_rewrites(repo: &BareRepo) -> bool {
+    let count = lock(&repo.rewrites);
+    count.packs >= REWRITE_PACKS_MIN && count.bytes >= REWRITE_BYTES_MIN
+}
+
+/// Counts the visible packs of a repository.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn count_packs(repo: &Path) -> io::Result<usize> {
+    Ok(list_indexes(repo)?.len())
+}
+
+pub(super) fn list_indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut out = BTreeSet::new();
+    for e in fs::read_dir(repo.join("objects/pack"))? {
+        let p = e?.path();
+        if p.extension().is_some_and(|x| x == "idx") {
+            out.insert(p);
+        }
+    }
+    Ok(out)
+}
+
+/// Merges small packs geometrically, leaving few packs without copying most of the data. Keeps
+/// unreachable objects.
+///
+/// Safe against concurrent readers, writers and power loss. git does not fsync the directory, so
+/// cellfs removes the old packs itself.
+///
+/// # Errors
+/// Fails if git cannot start or reports an error.
+pub fn repack(repo: &BareRepo) -> io::Result<()> {
+    let _guard = repo.lock_packing();
+    *lock(&repo.rewrites) = RewriteCount::default();
+    let path = repo.path();
+    let old = match run_at_low_priority(|| merge_packs(path, true))?? {
+        Some(old) => old,
+        None if count_packs(path)? <= LOW_PRIORITY_PACKS_MAX => {
+            run_at_low_priority(|| merge_packs(path, false))??.unwrap_or_default()
+        }
+        None => merge_packs(path, false)?.unwrap_or_default(),
+    };
+    repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
+}
+
+/// Runs `work` on a thread with the lowest CPU priority. Child processes inherit the priority.
+pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let nice = || {
+        if let Err(e) = rustix::process::setpriority_process(None, 19) {
+            tracing::debug!(error = %e, "cannot lower the priority; repacking at normal priority");
+        }
+        work()
+    };
+    std::thread::scope(|s| {
+        let thread = std::thread::Builder::new()
+            .name("repack".to_owned())
+            .spawn_scoped(s, nice)?;
+        let died = |_| io::Error::other("the repack thread panicked");
+        thread.join().map_err(died)
+    })
+}
+
+/// Builds a single-threaded git command ignoring system and user configuration.
+pub(super) fn git(repo: &Path) -> Command {
+    let mut c = Command::new(crate::base::git_program::git_program());
+    c.env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .env("GIT_CONFIG_NOSYSTEM", "1")
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .arg("--git-dir")
+        .arg(repo)
+        .args(["-c", "core.fsync=all", "-c", "pack.threads=1"])
+        .stdin(Stdio::null());
+    c
+}
+
+/// Runs git and returns stdout.
+pub(super) fn run(command: &mut Command) -> io::Result<Vec<u8>> {
+    stdout_or_error(command.output()?)
+}
+
+pub(super) fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
+    if out.status.success() {
+        return Ok(out.stdout);
+    }
+    let said = String::from_utf8_lossy(&out.stderr).trim().to_owned();
+    Err(io::Error::other(format!("git: {said}")))
+}
+
+/// Waits for git while `should_continue` returns true, otherwise terminates the process group and
+/// returns `None`. `child` must lead a process group.
+fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Result<Option<Output>> {
+    while child.try_wait()?.is_none() {
+        if !should_continue() {
+            let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+            if let Some(group) = group {
+                kill_process_group(group, Signal::TERM)?;
+            }
+            child.wait()?;
+            return Ok(None);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    child.wait_with_output().map(Some)
+}
+
+/// Removes what a failed `pack-objects` has written. On a full disk, that is all the free space.
+pub(super) fn discard_partial_packs(path: &Path) {
+    let entries = fs::read_dir(path.join("objects/pack"))
+        .into_iter()
+        .flatten();
+    for entry in entries.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("tmp_") {
+            // The next start removes what stays.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Removes the temporary files of a terminated git process.
+fn remove_temp_files(path: &Path, pid: u32) -> io::Result<()> {
+    let begins = format!(".tmp-{pid}-");
+    for e in fs::read_dir(path.join("objects/pack"))? {
+        let e = e?;
+        if e.file_name().to_string_lossy().starts_with(&begins) {
+            fs::remove_file(e.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Durably writes the merged packs and returns the index paths of the now redundant packs. Returns
+/// `None` if the delta search was abandoned.
+fn merge_packs(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
+    let backlog_is_small = || count_packs(path).map_or(true, |n| n <= DELTA_SEARCH_PACKS_MAX);
+    let should_continue = || !with_deltas || backlog_is_small();
+    if !should_continue() {
+        return Ok(None);
+    }
+    let before = list_indexes(path)?;
+    let mut git = git(path);
+    git.args(["-c", "core.multiPackIndex=false"]);
+    if !with_deltas {
+        git.args(["-c", "core.bigFileThreshold=64k"]);
+    }
+    git.args(["repack", "--geometric=2", "-q", "--no-write-bitmap-index"]);
+    git.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = git.process_group(0).spawn()?;
+    let pid = child.id();
+    match wait_while(child, should_continue)? {
+        Some(out) => drop(stdout_or_error(out).inspect_err(|_| discard_partial_packs(path))?),
+        None => {
+            remove_temp_files(path, pid)?;
+            return Ok(None);
+        }
+    }
+    durable::sync_dir(&path.join("objects/pack"))?;
+    let new = list_indexes(path)?.difference(&before).cloned().collect();
+    redundant_packs(before, &new).map(Some)
+}
+
+/// Returns the `old` packs fully contained in the `new` packs and not protected by a `.keep` file.
+pub(super) fn redundant_packs(
+    old: BTreeSet<PathBuf>,
+    new: &BTreeSet<PathBuf>,
+) -> io::Result<Vec<PathBuf>> {
+    let mut larger = Vec::new();
+    for p in new {
+        larger.push(open_index(p)?);
+    }
+    let mut out = Vec::new();
+    for p in old {
+        if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) {
+            out.push(p);
+        }
+    }
+    Ok(out)
+}
+
+/// Returns those of `ids` that a pack in `dir` has.
+///
+/// # Errors
+/// Fails if an index cannot be read.
+pub fn find_in_packs(dir: &Path, ids: &HashSet<Oid>) -> io::Result<Vec<Oid>> {
+    let mut found = Vec::new();
+    if ids.is_empty() || !dir.exists() {
+        return Ok(found);
+    }
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|it| it == "idx") {
+            let index = open_index(&path)?;
+            found.extend(ids.iter().filter(|id| index.lookup(id).is_some()));
+        }
+    }
+    Ok(found)
+}
+
+/// Removes a pack, index first, because readers find packs through the index.
+pub(super) fn remove(index: &Path) -> io::Result<()> {
+    for ext in ["idx", "rev", "pack"] {
+        match fs::remove_file(index.with_extension(ext)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+type GitPackIndex = gix_pack::index::File<gix_pack::MMap>;
+
+pub(super) fn open_index(path: &Path) -> io::Result<GitPackIndex> {
+    GitPackIndex::at(path, gix::hash::Kind::Sha1).map_err(io::Error::other)
+}
+
+fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
+    old.iter()
+        .all(|e| new.iter().any(|n| n.lookup(e.oid).is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::git::objects::{ObjectKind, ObjectStore};
+
+    #[test]
+    fn versions_of_a_growing_file_become_deltas_long_before_packs_are_many() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        let mut log = vec![0; 1 << 20];
+        blake3::Hasher::new().finalize_xof().fill(&mut log);
+        for version in 0..8 {
+            assert!(!has_many_rewrites(&repo));
+            log.push(version);
+            let (kind, data) = (ObjectKind::Blob, std::sync::Arc::new(log.clone()));
+            let id = crate::storage::git::objects::id_of(kind, &data);
+            repo.flush(vec![(
+                id,
+                crate::storage::git::objects::GitObject { kind, data },
+            )])
+            .unwrap();
+        }
+        assert!(has_many_rewrites(&repo));
+        repack(&repo).unwrap();
+        let files = fs::read_dir(repo.pack_dir()).unwrap();
+        let bytes: u64 = files.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+        assert!(bytes < 2 << 20 && !has_many_rewrites(&repo), "{bytes}");
+    }
+
+    #[test]
+    fn repack_reduces_pack_count_and_keeps_objects_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        let ids: Vec<_> = (0..60u32)
+            .map(|n| {
+                repo.put(ObjectKind::Blob, n.to_le_bytes().to_vec())
+                    .unwrap()
+            })
+            .collect();
+        assert_eq!(count_packs(repo.path()).unwrap(), 60);
+        repack(&repo).unwrap();
+        assert!(count_packs(repo.path()).unwrap() < 5);
+        let fresh = BareRepo::open(repo.path()).unwrap();
+        for (n, id) in (0..60u32).zip(&ids) {
+            for r in [&repo, &fresh] {
+                let got = r.get(id, ObjectKind::Blob).unwrap();
+                assert_eq!(got.as_slice(), n.to_le_bytes());
+            }
+        }
+    }
+
+    #[test]
+    fn repack_finishes_under_a_stream_of_similar_blobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        // The delta search takes git about 100 ms per blob.
+        let mut bytes: Vec<u8> = (0..1_500_000_u32)
+            .map(|n| (n.wrapping_mul(n) >> 7).to_le_bytes()[0])
+            .collect();
+        let mut ids = Vec::new();
+        let mut put = |n: usize| {
+            bytes[n * 1_000] ^= 255;
+            ids.push((
+                repo.put(ObjectKind::Blob, bytes.clone()).unwrap(),
+                bytes[n * 1_000],
+            ));
+        };
+        (0..=DELTA_SEARCH_PACKS_MAX).for_each(&mut put);
+        let late = merge_packs(repo.path(), true).unwrap();
+        assert_eq!(late, None, "there are too many to look for deltas");
+        std::thread::scope(|s| {
+            let rolled = s.spawn(|| repack(&repo));
+            (DELTA_SEARCH_PACKS_MAX + 1..DELTA_SEARCH_PACKS_MAX + 20).for_each(&mut put);
+            rolled.join().unwrap().unwrap();
+        });
+        assert!(count_packs(repo.path()).unwrap() < 30);
+        let left: Vec<_> = fs::read_dir(repo.path().join("objects/pack"))
+            .unwrap()
+            .collect();
+        let names = left
+            .into_iter()
+            .map(|e| e.unwrap().file_name().into_string().unwrap());
+        assert!(names.into_iter().all(|n| !n.starts_with(".tmp")));
+        let fresh = BareRepo::open(repo.path()).unwrap();
+        for (n, (id, byte)) in ids.iter().enumerate() {
+            assert_eq!(fresh.get(id, ObjectKind::Blob).unwrap()[n * 1_000], *byte);
+        }
+    }
+
+    #[test]
+    fn objects_are_never_missing_while_packs_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        // Too large for the object cache, so every read goes to the packs.
+        let bytes = |n: u8| vec![n; 70_000];
+        let put = |n| repo.put(ObjectKind::Blob, bytes(n)).unwrap();
+        let ids: Vec<_> = (0..20).map(put).collect();
+        // After the refresh no pack is open, and gix knows only the small packs.
+        repo.refresh();
+        let old = merge_packs(repo.path(), true).unwrap().unwrap();
+        assert!(old.len() > 10);
+        let (go, gone) = std::sync::mpsc::channel();
+        std::thread::scope(|s| {
+            let (ids, repo) = (&ids, &repo);
+            let reader = s.spawn(move || {
+                gone.recv().unwrap();
+                for (n, id) in (0..20).zip(ids) {
+                    assert_eq!(repo.size(id).unwrap(), 70_000);
+                    assert!(repo.has(id).unwrap());
+                    assert_eq!(*repo.get(id, ObjectKind::Blob).unwrap(), bytes(n));
+                }
+            });
+            repo.replace_packs(|| {
+                old.iter().try_for_each(|p| remove(p))?;
+                go.send(()).unwrap();
+                std::thread::sleep(Duration::from_millis(100));
+                Ok(())
+            })
+            .unwrap();
+            reader.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,327 @@
+//! Finds damaged packs by their checksums, and replaces them with intact ones.
+//!
+//! Invariant: a damaged pack is removed only after a durable pack holds every object of it, each
+//! checked against its id. Threads: any that may block.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use gix::hash::Kind::Sha1;
+
+use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
+use super::pack::PackWriter;
+use super::repack::{git, list_indexes, open_index, remove, run};
+use super::repo::BareRepo;
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::base::{clock, durable};
+
+/// The bytes hashed between two calls of a check's `pause`.
+const STEP_BYTES: u64 = 1 << 20;
+/// Memory for delta bases while a pack is rewritten.
+const DELTA_CACHE_BYTES: usize = 32 << 20;
+/// How long a read of a damaged object waits for the repair.
+const REPAIR_WAIT: Duration = Duration::from_secs(10);
+/// After a repair that did not help, reads fail at once for this long.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+
+/// Lets a read that hits a damaged object wait for the repair.
+#[derive(Default)]
+pub(super) struct DamageAlarm {
+    listener: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    state: Mutex<DamageAlarmState>,
+    answered: Condvar,
+}
+
+#[derive(Default)]
+struct DamageAlarmState {
+    /// The objects that readers wait for.
+    unreadable: Vec<Oid>,
+    failed_at: Option<Instant>,
+}
+
+impl DamageAlarm {
+    /// Reports an unreadable object, waits for the repair, and returns the result of `retry`.
+    pub(super) fn repair_and_retry<T, E>(
+        &self,
+        id: &Oid,
+        retry: impl FnOnce() -> Result<T, E>,
+    ) -> Option<T> {
+        let listener = self.listener.get()?;
+        let mut state = lock(&self.state);
+        if state
+            .failed_at
+            .is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
+        {
+            return None;
+        }
+        state.unreadable.push(*id);
+        listener();
+        drop(
+            (self.answered).wait_timeout_while(state, REPAIR_WAIT, |it| it.unreadable.contains(id)),
+        );
+        let result = retry().ok();
+        if result.is_none() {
+            lock(&self.state).failed_at = Some(Instant::now());
+        }
+        result
+    }
+}
+
+impl BareRepo {
+    /// Sets the function that starts [`Self::answer_readers`] on another thread.
+    pub fn on_unreadable_object(&self, listener: impl Fn() + Send + Sync + 'static) {
+        self.damage.listener.get_or_init(|| Box::new(listener));
+    }
+
+    /// Returns whether an object is stored but damaged, even after an attempt to repair it.
+    #[must_use]
+    pub fn is_unreadable(&self, id: &Oid) -> bool {
+        matches!(self.has(id), Ok(true)) && matches!(self.find(id), Err(ObjectError::Store { .. }))
+    }
+
+    /// Durably stores a blob in a pack of its own, from which [`repair_pack`] replaces a damaged copy.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add_spare_blob(&self, data: &[u8]) -> io::Result<()> {
+        let mut writer = PackWriter::create(&self.incoming_dir(), 2)?;
+        let id = writer.add(ObjectKind::Blob, data)?;
+        // As in `repair_pack`, the pack must not get the name of the damaged one.
+        writer.add(
+            ObjectKind::Blob,
+            format!("spares {id} at {}\n", clock::now_ms()).as_bytes(),
+        )?;
+        self.install(writer.finish()?)?;
+        lock(&self.damage.state).failed_at = None;
+        Ok(())
+    }
+
+    /// Calls `repair` with the index of each pack that has an object which a reader could not read.
+    /// Then wakes the readers.
+    pub fn answer_readers(&self, mut repair: impl FnMut(&Path)) {
+        let ids = lock(&self.damage.state).unreadable.clone();
+        if ids.is_empty() {
+            return;
+        }
+        for path in list_packs(self).unwrap_or_default() {
+            let index = open_index(&path).ok();
+            if index.is_none_or(|index| ids.iter().any(|id| index.lookup(id).is_some())) {
+                repair(&path);
+            }
+        }
+        lock(&self.damage.state)
+            .unreadable
+            .retain(|id| !ids.contains(id));
+        self.damage.answered.notify_all();
+    }
+}
+
+/// Returns the paths of the pack indexes, sorted.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn list_packs(repo: &BareRepo) -> io::Result<Vec<PathBuf>> {
+    Ok(list_indexes(repo.path())?.into_iter().collect())
+}
+
+/// Returns whether a file ends with the SHA-1 of its other bytes, as packs and indexes do.
+fn has_checksum(path: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
+    let mut file = File::open(path)?;
+    let Some(mut left) = file.metadata()?.len().checked_sub(20) else {
+        return Ok(false);
+    };
+    let (mut hasher, mut bytes) = (gix::hash::hasher(Sha1), Vec::new());
+    while left > 0 {
+        let step = left.min(STEP_BYTES);
+        bytes.resize(usize::try_from(step).unwrap_or_default(), 0);
+        file.read_exact(&mut bytes)?;
+        hasher.update(&bytes);
+        left -= step;
+        pause(step);
+    }
+    let mut stored = [0; 20];
+    file.read_exact(&mut stored)?;
+    Ok(hasher
+        .try_finalize()
+        .is_ok_and(|sum| sum.as_slice() == stored))
+}
+
+/// Returns whether a pack or its index is damaged. `pause` gets the number of bytes after each read.
+///
+/// # Errors
+/// Fails on an I/O error that is no sign of damage.
+pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
+    for path in [index.to_owned(), index.with_extension("pack")] {
+        match has_checksum(&path, pause) {
+            Ok(true) => {}
+            Ok(false) => return Ok(true),
+            // A repack has replaced the pack.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(true),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
+}
+
+/// Returns an object from an intact pack other than `except`.
+fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
+    let read = |path: &PathBuf| {
+        let index = open_index(path).ok().filter(|it| it.lookup(id).is_some())?;
+        let is_intact = !is_damaged(path, &mut |_| ()).ok()?;
+        let pack = is_intact
+            .then(|| gix_pack::data::File::at(path.with_extension("pack"), Sha1))?
+            .ok()?;
+        let (bundle, mut data) = (gix_pack::Bundle { pack, index }, Vec::new());
+        let (inflate, cache) = (
+            &mut gix::zlib::Inflate::default(),
+            &mut gix_pack::cache::Never,
+        );
+        let (found, _) = bundle.find(id, &mut data, inflate, cache).ok()??;
+        Some(GitObject {
+            kind: found.kind,
+            data: found.data.to_vec().into(),
+        })
+    };
+    list_packs(repo)
+        .ok()?
+        .iter()
+        .filter(|it| *it != except)
+        .find_map(read)
+}
+
+/// Replaces a damaged pack. `fetch` supplies the objects that the pack no longer yields.
+///
+/// # Errors
+/// Fails if an object is not available or on an I/O error. The damaged pack then stays.
+pub fn repair_pack(
+    repo: &BareRepo,
+    index_path: &Path,
+    fetch: &mut dyn FnMut(&Oid) -> Result<GitObject, String>,
+) -> io::Result<()> {
+    let _guard = repo.lock_packing();
+    if !index_path.exists() {
+        return Ok(());
+    }
+    let pack_path = index_path.with_extension("pack");
+    let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
+    let index = if has_checksum(index_path, &mut |_| ()).unwrap_or(false) {
+        open_index(index_path)?
+    } else {
+        let rebuilt = scratch.path().join("rebuilt.idx");
+        run(git(repo.path())
+            .args(["index-pack", "-o"])
+            .arg(&rebuilt)
+            .arg(&pack_path))?;
+        open_index(&rebuilt)?
+    };
+    let mut entries: Vec<_> = index.iter().map(|it| (it.pack_offset, it.oid)).collect();
+    entries.sort_unstable();
+    // The pack is mapped into memory, where a bad sector would kill the process.
+    let is_readable = has_checksum(&pack_path, &mut |_| ()).is_ok();
+    let pack = is_readable
+        .then(|| gix_pack::data::File::at(&pack_path, Sha1).ok())
+        .flatten();
+    let bundle = pack.map(|pack| gix_pack::Bundle { pack, index });
+    let mut cache = gix_pack::cache::lru::MemoryCappedHashmap::new(DELTA_CACHE_BYTES);
+    let mut salvage = |id: &Oid| {
+        let (mut data, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
+        let (found, _) = bundle
+            .as_ref()?
+            .find(id, &mut data, &mut inflate, &mut cache)
+            .ok()??;
+        Some(GitObject {
+            kind: found.kind,
+            data: found.data.to_vec().into(),
+        })
+    };
+    let count = u32::try_from(entries.len() + 1).map_err(io::Error::other)?;
+    let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
+    for (_, id) in &entries {
+        let is_right = |object: &GitObject| id_of(object.kind, &object.data) == *id;
+        let salvaged = catch_unwind(AssertUnwindSafe(|| salvage(id)))
+            .ok()
+            .flatten();
+        let spare = || find_in_other_packs(repo, index_path, id).filter(is_right);
+        let object = match salvaged.filter(is_right).or_else(spare) {
+            Some(object) => object,
+            None => fetch(id)
+                .and_then(|it| {
+                    Some(it)
+                        .filter(is_right)
+                        .ok_or_else(|| "wrong content".to_owned())
+                })
+                .map_err(|why| io::Error::other(format!("object {id} is unreadable: {why}")))?,
+        };
+        writer.add_with_id(*id, object.kind, &object.data)?;
+    }
+    // A pack is named after its checksum. Without this blob, the new pack could get the old name.
+    let note = format!(
+        "replaces {:?} at {}\n",
+        index_path.file_stem().unwrap_or_default(),
+        clock::now_ns()
+    );
+    writer.add(ObjectKind::Blob, note.as_bytes())?;
+    repo.install(writer.finish()?)?;
+    repo.replace_packs(|| remove(index_path))?;
+    durable::sync_dir(&repo.pack_dir())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::git::objects::ObjectStore;
+
+    #[test]
+    fn damage_anywhere_is_found_and_repaired_or_left_alone() {
+        let blob = |n: u8| GitObject {
+            kind: ObjectKind::Blob,
+            data: (0..=255).map(|it| it ^ n).collect::<Vec<u8>>().into(),
+        };
+        let objects: Vec<_> = (0..3)
+            .map(blob)
+            .map(|it| (id_of(it.kind, &it.data), it))
+            .collect();
+        let cases = [
+            ("pack", 1, 3),
+            ("pack", 12, 1),
+            ("pack", 400, 1),
+            ("idx", 5, 0),
+            ("idx", 1040, 0),
+        ];
+        for (extension, offset, fetches) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            BareRepo::create(dir.path())
+                .unwrap()
+                .flush(objects.clone())
+                .unwrap();
+            let repo = BareRepo::open(dir.path()).unwrap();
+            let index = list_packs(&repo).unwrap().remove(0);
+            assert!(!is_damaged(&index, &mut |_| ()).unwrap());
+            let mut bytes = std::fs::read(index.with_extension(extension)).unwrap();
+            bytes[offset] ^= 0x55;
+            std::fs::write(index.with_extension(extension), bytes).unwrap();
+            assert!(is_damaged(&index, &mut |_| ()).unwrap());
+            if fetches > 0 {
+                assert!(repair_pack(&repo, &index, &mut |_| Ok(blob(9))).is_err());
+                assert_eq!(list_packs(&repo).unwrap(), std::slice::from_ref(&index));
+            }
+            let mut fetched = 0;
+            let mut fetch = |id: &Oid| {
+                fetched += 1;
+                Ok(objects.iter().find(|it| it.0 == *id).unwrap().1.clone())
+            };
+            repair_pack(&repo, &index, &mut fetch).unwrap();
+            assert_eq!(fetched, fetches, "{extension} at {offset}");
+            assert!(!index.exists());
+            for (id, object) in &objects {
+                assert_eq!(repo.find(id).unwrap().unwrap().data, object.data);
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! What a repository knows of its own gaps: git's `shallow` file, and the purged blobs.
+//!
+//! Invariant: a commit is durably listed as shallow before it is stored without a parent, and
+//! before a parent is removed.
+
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, RwLock};
+
+use super::BareRepo;
+use crate::base::durable;
+use crate::base::id::Oid;
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::storage::git::objects::{GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+
+const SHALLOW_FILE: &str = "shallow";
+
+#[derive(Debug)]
+pub(super) struct RepoGaps {
+    shallow: RwLock<HashSet<Oid>>,
+    /// Held while the `shallow` file is written.
+    writing: Mutex<()>,
+    declared: RwLock<Arc<ObjectGaps>>,
+}
+
+impl RepoGaps {
+    pub(super) fn load(repo: &Path) -> io::Result<Self> {
+        let text = match std::fs::read(repo.join(SHALLOW_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            text => text?,
+        };
+        let ids = text.split(|byte| *byte == b'\n');
+        Ok(Self {
+            shallow: RwLock::new(ids.filter_map(|hex| Oid::from_hex(hex).ok()).collect()),
+            writing: Mutex::default(),
+            declared: RwLock::default(),
+        })
+    }
+}
+
+/// A repository whose commits have every parent that is stored, even behind a cut.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredHistory<'a>(pub &'a BareRepo);
+
+impl ObjectStore for StoredHistory<'_> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+        self.0.find(id)
+    }
+
+    fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
+        self.0.put(kind, data)
+    }
+
+    fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
+        self.0.has(id)
+    }
+
+    fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
+        self.0.is_shallow(child) && matches!(self.0.has(parent), Ok(false))
+    }
+}
+
+impl BareRepo {
+    /// Tells `git fsck` that purged blobs can have the names whose content it checks. It does so
+    /// even in the trees that only records reach.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn excuse_purged_blobs(&self) -> io::Result<()> {
+        const SECTION: &str =
+            "[fsck]\n\tgitattributesMissing = ignore\n\tgitmodulesMissing = ignore\n";
+        let path = self.path().join("config");
+        let config = std::fs::read_to_string(&path)?;
+        if config.contains(SECTION) {
+            return Ok(());
+        }
+        durable::replace(&path, (config + SECTION).as_bytes(), 0o644)
+    }
+
+    /// Returns whether a commit may lack parents.
+    #[must_use]
+    pub fn is_shallow(&self, commit: &Oid) -> bool {
+        read_lock(&self.gaps.shallow).contains(commit)
+    }
+
+    /// Durably lists further commits as shallow.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, without changing the list.
+    pub fn add_shallow(&self, commits: impl IntoIterator<Item = Oid>) -> io::Result<()> {
+        self.edit_shallow(|all| all.extend(commits))
+    }
+
+    pub(in crate::storage::git) fn edit_shallow(
+        &self,
+        edit: impl FnOnce(&mut HashSet<Oid>),
+    ) -> io::Result<()> {
+        let _writing = lock(&self.gaps.writing);
+        let mut all = read_lock(&self.gaps.shallow).clone();
+        edit(&mut all);
+        if all == *read_lock(&self.gaps.shallow) {
+            return Ok(());
+        }
+        let path = self.path.join(SHALLOW_FILE);
+        if all.is_empty() {
+            // For git, an empty file still marks a shallow repository.
+            std::fs::remove_file(path)?;
+        } else {
+            let lines: BTreeSet<String> = all.iter().map(|id| format!("{id}\n")).collect();
+            durable::replace(&path, String::from_iter(lines).as_bytes(), 0o666)?;
+        }
+        *write_lock(&self.gaps.shallow) = all;
+        Ok(())
+    }
+
+    /// Makes reads of erased blobs fail with [`ObjectError::Purged`].
+    pub fn declare_gaps(&self, gaps: Arc<ObjectGaps>) {
+        *write_lock(&self.gaps.declared) = gaps;
+    }
+
+    /// Returns the gaps of the last [`Self::declare_gaps`].
+    #[must_use]
+    pub fn declared_gaps(&self) -> Arc<ObjectGaps> {
+        read_lock(&self.gaps.declared).clone()
+    }
+
+    /// Fails if an object that the repository lacks was purged.
+    pub(super) fn check_missing(&self, id: &Oid) -> Result<(), ObjectError> {
+        match self.declared_gaps().blobs.contains(id) {
+            true => Err(ObjectError::Purged(*id)),
+            false => Ok(()),
+        }
+    }
+}

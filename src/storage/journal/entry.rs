@@ -1,0 +1,153 @@
+//! The types of journal entries.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{BranchId, FileId, Oid};
+use crate::base::stamp::{Dot, Stamp};
+use crate::model::record::change::RecordChange;
+use crate::model::record::model::{FileKind, oid_bytes};
+
+/// The atomic unit of the journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JournalEntry {
+    /// A run of the node started, with the given branch.
+    Started(BranchId),
+    /// The effects of a single file system operation.
+    Op(Vec<JournalPatch>),
+    /// A commit is durable: the head record.
+    Committed(HeadRecord),
+    /// A remote head was admitted. The head's closure is durable.
+    Admitted(#[serde(with = "oid_bytes")] Oid),
+    /// A pack stream of objects not yet in a pack file.
+    Objects(#[serde(with = "whole")] Vec<u8>),
+}
+
+/// A change to a file, made through a mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JournalPatch {
+    /// A metadata change. [`Dot::default`] is a placeholder for the commit that will hold the
+    /// change.
+    Meta(RecordChange),
+    /// Starts a new version of a file. Later patches apply on top of `blob`.
+    Open {
+        /// The file.
+        id: FileId,
+        /// The versions that the writer saw.
+        base: Vec<Dot>,
+        /// The file type.
+        kind: FileKind,
+        /// The initial content, or the null id for an empty file.
+        #[serde(with = "oid_bytes")]
+        blob: Oid,
+    },
+    /// Bytes written.
+    Bytes {
+        /// The file.
+        id: FileId,
+        /// Offset in bytes.
+        at: u64,
+        /// The bytes.
+        #[serde(with = "whole")]
+        data: Vec<u8>,
+        /// When, nanoseconds since 1970.
+        mtime: i64,
+    },
+    /// The file was truncated, or extended with zeros.
+    Size {
+        /// The file.
+        id: FileId,
+        /// The new size in bytes.
+        len: u64,
+        /// When, nanoseconds since 1970.
+        mtime: i64,
+    },
+    /// The content is in `overlay/<number>` from now on.
+    Overlay {
+        /// The file.
+        id: FileId,
+        /// The overlay file.
+        file: u64,
+    },
+    /// Programs may write to `overlay/<number>` through passthrough. Holds across commits, until
+    /// the next `Bind` or [`JournalPatch::Unbind`] of the overlay file.
+    Bind {
+        /// The file.
+        id: FileId,
+        /// The kind of `blob`.
+        kind: FileKind,
+        /// The base versions. If the versions' commit never completed, the previous binding
+        /// applies.
+        base: Vec<Dot>,
+        /// The id of the unmodified content.
+        #[serde(with = "oid_bytes")]
+        blob: Oid,
+        /// The overlay file.
+        file: u64,
+    },
+    /// Ends a binding. The passthrough writes have been accounted for.
+    Unbind {
+        /// The overlay file.
+        file: u64,
+    },
+}
+
+impl JournalPatch {
+    /// Returns the id of the affected file, if any.
+    #[must_use]
+    pub fn id(&self) -> Option<FileId> {
+        match self {
+            Self::Meta(c) => c.id(),
+            Self::Open { id, .. }
+            | Self::Bytes { id, .. }
+            | Self::Size { id, .. }
+            | Self::Overlay { id, .. }
+            | Self::Bind { id, .. } => Some(*id),
+            Self::Unbind { .. } => None,
+        }
+    }
+}
+
+/// The head record: the journal entry that completes a commit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeadRecord {
+    /// Branch, sequence number and time.
+    pub stamp: Stamp,
+    /// The record commit.
+    #[serde(with = "oid_bytes")]
+    pub head: Oid,
+    /// Number of file ids allocated on the branch.
+    pub births: u64,
+    /// The commit includes the entries up to this number, except for entries about the files in
+    /// `held`.
+    pub upto: u64,
+    /// Files held back because a write was still in progress.
+    pub held: Vec<FileId>,
+}
+
+/// Serializes a byte vector in bulk instead of byte by byte. The encoding is the same.
+mod whole {
+    use serde::de::{Deserializer, Error, Visitor};
+    use serde::ser::Serializer;
+
+    pub(super) fn serialize<S: Serializer>(b: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(b)
+    }
+
+    struct JournalBytesVisitor;
+
+    impl Visitor<'_> for JournalBytesVisitor {
+        type Value = Vec<u8>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("bytes")
+        }
+
+        fn visit_bytes<E: Error>(self, b: &[u8]) -> Result<Vec<u8>, E> {
+            Ok(b.to_vec())
+        }
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        from.deserialize_bytes(JournalBytesVisitor)
+    }
+}
