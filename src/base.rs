@@ -24,6 +24,7 @@ pub mod format;
 pub mod git_program;
 pub mod id;
 pub mod interrupt;
+pub mod jobs;
 pub mod limit;
 pub mod listing;
 pub mod metrics;
