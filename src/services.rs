@@ -2,12 +2,24 @@
 //!
 //! Invariant: a service holds only the handles that it needs, so a test can build it without a node.
 
-pub mod copies;
-pub mod events;
-pub mod inventory;
-pub mod levels;
-pub mod mirrors;
-pub mod retention;
-pub mod settings;
-pub mod tokens;
-pub mod volumes;
+pub(crate) mod approval;
+pub(crate) mod blocking;
+pub(crate) mod copies;
+pub(crate) mod events;
+pub(crate) mod handover;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod inventory;
+pub(crate) mod levels;
+pub(crate) mod members;
+pub(crate) mod messages;
+pub(crate) mod mirrors;
+pub(crate) mod objects;
+pub(crate) mod replication;
+pub(crate) mod request_wire;
+pub(crate) mod retention;
+pub(crate) mod roles;
+pub(crate) mod settings;
+pub(crate) mod tokens;
+pub(crate) mod volumes;
+pub(crate) mod wiring;

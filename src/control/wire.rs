@@ -328,6 +328,9 @@ pub struct NodeStatus {
     /// The damage that the node has found and repaired since its start, in sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repairs: Vec<String>,
+    /// The background jobs.
+    #[serde(default)]
+    pub jobs: Vec<crate::base::jobs::JobReport>,
 }
 
 /// The progress of large-file downloads.

@@ -35,6 +35,7 @@ mod backing;
 mod busy_poll;
 mod capabilities;
 mod events;
+pub(crate) mod folders;
 mod gate;
 mod listing;
 mod local;

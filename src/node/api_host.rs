@@ -7,14 +7,12 @@ mod hot_files;
 mod objects;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use hyper::StatusCode;
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
-pub(super) use self::hot_files::HotFileCache;
 use super::NodeInner;
 use super::git_host::GatewayBackend;
 use crate::base::access::AccessGrant;
@@ -28,26 +26,25 @@ use crate::interfaces::api::{
     ApiError, ApiHost, ApiResult, ContentStore, FileAddress, FileChange, LeaderStream,
     PathContents, ProposedWrite, ReceivedBody, StoredContent, WriteReceipt,
 };
+use crate::services::blocking::Blocking;
 use crate::volume::Volume;
+
+pub(super) use self::hot_files::HotFileCache;
 
 impl ApiHost for GatewayBackend {
     fn authorize(&self, token: &str) -> Option<AccessGrant> {
-        self.0.authorize(token)
+        self.0.tokens.authorize(token)
     }
 }
 
 impl NodeInner {
-    pub(super) fn member_may_write(&self, peer: NodeId) -> bool {
-        self.peers().is_some_and(|peers| peers.may_write(peer))
-    }
-
     /// Fails if this node takes no writes from clients.
     pub(super) fn check_takes_writes(&self) -> ApiResult<()> {
         const HINT: &str = "send the request to another node";
-        if self.options.read_only || self.is_read_only {
+        if self.options.read_only || self.members.is_read_only {
             return Err(ApiError::forbidden("this node is read-only", HINT));
         }
-        if self.leaving.load(Ordering::SeqCst) {
+        if self.members.is_leaving() {
             let error = "this node is leaving the cell";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error, HINT));
         }
@@ -55,7 +52,7 @@ impl NodeInner {
     }
 
     fn api_volume(&self, name: &VolumeName) -> ApiResult<Arc<Volume>> {
-        if let Some(volume) = self.volume(name) {
+        if let Some(volume) = self.volumes.get(name) {
             if !volume.has_applied_purges() {
                 let error = format!("volume {name} is removing purged content");
                 return Err(ApiError::new(
@@ -66,7 +63,7 @@ impl NodeInner {
             }
             return Ok(volume);
         }
-        Err(match self.open_failures().contains_key(name) {
+        Err(match self.volumes.open_failures().contains_key(name) {
             true => ApiError::failed(format!("volume {name} cannot be opened")),
             false => ApiError::new(
                 StatusCode::NOT_FOUND,
@@ -80,8 +77,8 @@ impl NodeInner {
 
     /// Runs the blocking part of a request.
     async fn api_blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> ApiResult<T> + Send + 'static,
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) -> ApiResult<T> + Send + 'static,
     ) -> ApiResult<T> {
         self.blocking(move |node| Ok(work(node))).await?
     }
@@ -90,7 +87,7 @@ impl NodeInner {
 #[async_trait]
 impl ContentStore for GatewayBackend {
     fn node_id(&self) -> NodeId {
-        self.0.id()
+        self.0.members.id()
     }
 
     fn default_volume(&self) -> VolumeName {
@@ -108,7 +105,7 @@ impl ContentStore for GatewayBackend {
 
     fn check_write(&self, demand: ConsistencyDemand) -> ApiResult<()> {
         self.0.check_takes_writes()?;
-        Ok(self.0.check_level(demand.level)?)
+        Ok(self.0.levels.check_level(demand.level)?)
     }
 
     async fn approve(
@@ -122,7 +119,9 @@ impl ContentStore for GatewayBackend {
 
     async fn create_upload(&self, volume: &VolumeName) -> ApiResult<NamedTempFile> {
         let volume = self.0.api_volume(volume)?;
-        let create = move |n: &NodeInner| Ok(n.large_file_index(&volume)?.create_temp_file()?);
+        let create = move |n: &Arc<NodeInner>| {
+            Ok(n.volumes.large_file_index(&volume)?.create_temp_file()?)
+        };
         self.0.api_blocking(create).await
     }
 
@@ -132,16 +131,19 @@ impl ContentStore for GatewayBackend {
         ConsistencyDemand { level, timeout }: ConsistencyDemand,
     ) -> ApiResult<ReplicaReport> {
         let (node, deadline) = (&self.0, Instant::now() + timeout);
-        node.check_level(level)?;
+        node.levels.check_level(level)?;
         Ok(match address {
             Some(it) => {
-                node.catch_up((&it.volume, &it.path), level, deadline)
+                node.levels
+                    .catch_up((&it.volume, &it.path), level, deadline)
                     .await?
             }
             None => {
-                (node.with_enough_members(node.current_members(), (level, deadline), |peer| {
-                    node.copy_catalog(peer)
-                }))
+                (node.levels.with_enough_members(
+                    node.members.current(),
+                    (level, deadline),
+                    |peer| node.objects.copy_catalog(peer),
+                ))
                 .await
             }
         })

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
-use super::{NodeInner, request_wire};
+use super::NodeInner;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::timeouts;
 use crate::interfaces::api::LeaderStream;
-use crate::network::peers::limit_silence;
-use crate::network::peers::{RecvStream, SendStream};
+use crate::network::peers::{RecvStream, SendStream, limit_silence};
 use crate::services::levels::counting::rank_owners;
+use crate::services::request_wire;
 
 /// The request kind of a forwarded HTTP request.
-pub(super) const KIND_FORWARD: u8 = 9;
+pub(crate) const KIND_FORWARD: u8 = 9;
 const ACCEPTED: u8 = 1;
 
 /// Bounds the forwarded requests in progress. A further request waits.
@@ -51,9 +51,14 @@ impl NodeInner {
             volume: volume.clone(),
             path: grant.path.as_bytes().to_vec(),
         };
-        let members = self.hosts_of(volume).iter().map(|it| it.node).collect();
+        let members = self
+            .roles
+            .hosts_of(volume)
+            .iter()
+            .map(|it| it.node)
+            .collect();
         for owner in rank_owners(volume, key, members) {
-            if owner == self.id() && self.check_takes_writes().is_ok() {
+            if owner == self.members.id() && self.check_takes_writes().is_ok() {
                 break;
             }
             if let Ok(Ok(stream)) =
@@ -70,7 +75,7 @@ impl NodeInner {
         owner: NodeId,
         grant: &ForwardedGrant,
     ) -> io::Result<Box<dyn LeaderStream>> {
-        let peers = self.require_peers().map_err(io::Error::other)?;
+        let peers = self.members.require_peers().map_err(io::Error::other)?;
         let (mut to, mut from) = peers.request(owner).await.map_err(io::Error::other)?;
         to.write_all(&request_wire::frame(KIND_FORWARD, grant)?)
             .await?;
@@ -98,7 +103,7 @@ pub(super) async fn serve(
     node.check_takes_writes().map_err(io::Error::other)?;
     let api = node.api.get().and_then(std::sync::Weak::upgrade);
     let api = api.ok_or_else(|| io::Error::other("the node is starting"))?;
-    let rights = match forwarded.may_write && node.member_may_write(peer) {
+    let rights = match forwarded.may_write && node.members.may_write(peer) {
         true => AccessRights::Write,
         false => AccessRights::Read,
     };

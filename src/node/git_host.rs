@@ -3,19 +3,19 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
 use super::NodeInner;
-use super::before_accept::WriteProposal;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::interfaces::git::{
     FetchVerdict, GitHost, GitRefusal, PushAdmission, RequestedRefUpdate, UploadPackRequest,
 };
+use crate::services::approval::WriteProposal;
+use crate::services::blocking::Blocking;
 use crate::volume::{Volume, VolumeResult};
 
 /// How long a request waits for a purge on this node.
@@ -62,18 +62,19 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
 #[async_trait]
 impl GitHost for GatewayBackend {
     fn access(&self, token: &str) -> Option<AccessGrant> {
-        self.0.authorize(token)
+        self.0.tokens.authorize(token)
     }
 
     async fn repo(&self, name: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
-        if let Some(v) = self.0.volume(name) {
+        if let Some(v) = self.0.volumes.get(name) {
             self.0
+                .retention
                 .wait_until_purged(&v, PURGE_WAIT)
                 .await
                 .map_err(GitRefusal::Busy)?;
             return Ok(v.repo().path().to_owned());
         }
-        if let Some(why) = self.0.open_failures().get(name) {
+        if let Some(why) = self.0.volumes.open_failures().get(name) {
             return Err(failed(why));
         }
         if !create {
@@ -82,7 +83,7 @@ impl GitHost for GatewayBackend {
         let n = name.clone();
         let v = self
             .0
-            .blocking(move |node| node.open_volume(&n))
+            .blocking(move |node| node.volumes.open(&n))
             .await
             .map_err(failed)?;
         Ok(v.repo().path().to_owned())
@@ -91,9 +92,10 @@ impl GitHost for GatewayBackend {
     async fn publish_main(&self, name: &VolumeName) -> Result<(), GitRefusal> {
         let v = self
             .0
-            .volume(name)
+            .volumes
+            .get(name)
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
-        self.0.publish_main(&v).await.map_err(failed)
+        self.0.volumes.publish_main(&v).await.map_err(failed)
     }
 
     async fn screen_fetch(
@@ -103,7 +105,8 @@ impl GitHost for GatewayBackend {
     ) -> Result<FetchVerdict, GitRefusal> {
         let volume = self
             .0
-            .volume(name)
+            .volumes
+            .get(name)
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
         let screened = tokio::task::spawn_blocking(move || screen_fetch(&volume, &fetch));
         screened.await.map_err(failed)?.map_err(failed)
@@ -113,7 +116,7 @@ impl GitHost for GatewayBackend {
         &self,
         name: &VolumeName,
     ) -> Result<Option<PushAdvertisement>, GitRefusal> {
-        let Some(volume) = self.0.volume(name) else {
+        let Some(volume) = self.0.volumes.get(name) else {
             return Ok(None);
         };
         let shown = tokio::task::spawn_blocking(move || volume.advertise_for_push());
@@ -121,7 +124,7 @@ impl GitHost for GatewayBackend {
     }
 
     async fn note_fetch(&self, name: &VolumeName, fetch: FetchReport) {
-        if let Some(volume) = self.0.volume(name)
+        if let Some(volume) = self.0.volumes.get(name)
             && let Ok(Err(error)) =
                 tokio::task::spawn_blocking(move || volume.note_fetch(fetch)).await
         {
@@ -136,7 +139,8 @@ impl GitHost for GatewayBackend {
     ) -> Result<PushAdmission, GitRefusal> {
         let volume = self
             .0
-            .volume(name)
+            .volumes
+            .get(name)
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
         let admit = move || -> VolumeResult<_> {
             let lease = volume.repo().lease();
@@ -163,7 +167,7 @@ impl GitHost for GatewayBackend {
         quarantine: Option<&Path>,
     ) -> Result<(), String> {
         let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
-        if let Some((volume, dir)) = self.0.volume(name).zip(quarantine.map(Path::to_owned)) {
+        if let Some((volume, dir)) = self.0.volumes.get(name).zip(quarantine.map(Path::to_owned)) {
             let found = tokio::task::spawn_blocking(move || volume.find_purged_in(&dir)).await;
             if let Some(blob) = found
                 .map_err(|e| e.to_string())?
@@ -177,7 +181,7 @@ impl GitHost for GatewayBackend {
         }
         let proposal = WriteProposal::new("push", name, &grant.name);
         let proposal = proposal.with_refs(updates, &repo, quarantine);
-        self.0.before_accept(&proposal).await
+        self.0.approval.before_accept(&proposal).await
     }
 
     async fn push(
@@ -189,10 +193,10 @@ impl GitHost for GatewayBackend {
     ) -> Vec<Result<(), String>> {
         let count = updates.len();
         let all = |why: String| vec![Err(why); count];
-        if self.0.leaving.load(Ordering::SeqCst) {
+        if self.0.members.is_leaving() {
             return all("this node is leaving the cell".to_owned());
         }
-        let Some(v) = self.0.volume(name) else {
+        let Some(v) = self.0.volumes.get(name) else {
             return all(format!("there is no volume {name}"));
         };
         let is_admin = grant.rights >= AccessRights::Admin;

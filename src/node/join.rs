@@ -6,13 +6,13 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::join_target::JoinTarget;
 use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
 use crate::network::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
+use crate::services::members::join_target::JoinTarget;
 
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,11 +9,15 @@ use futures::StreamExt;
 use tempfile::TempPath;
 
 use super::git_host::GatewayBackend;
-use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAvailability};
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
 use crate::interfaces::http::ContentReader;
 use crate::interfaces::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
+use crate::services::blocking::Blocking;
+use crate::services::volumes::large_file_index;
+use crate::services::volumes::large_file_index::{
+    LargeFileIndex, LargeFileIndexError, LocalAvailability,
+};
 use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 
@@ -42,7 +45,7 @@ impl From<LargeFileIndexError> for LfsRefusal {
 
 impl GatewayBackend {
     fn volume(&self, name: &VolumeName) -> Result<Arc<Volume>, LfsRefusal> {
-        let v = self.0.volume(name);
+        let v = self.0.volumes.get(name);
         let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
         match volume.has_applied_purges() {
             true => Ok(volume),
@@ -53,7 +56,10 @@ impl GatewayBackend {
     }
 
     fn has_peers(&self) -> bool {
-        self.0.peers().is_some_and(|p| !p.connected().is_empty())
+        self.0
+            .members
+            .peers()
+            .is_some_and(|p| !p.connected().is_empty())
     }
 
     /// Returns the objects that clones must not reveal, and looks for the others on other nodes.
@@ -71,7 +77,7 @@ impl GatewayBackend {
         let lookups = futures::stream::iter(files).for_each_concurrent(
             MANIFEST_LOOKUPS_MAX,
             |file| async move {
-                if let Err(error) = self.0.learn_manifest(volume, file).await {
+                if let Err(error) = self.0.objects.learn_manifest(volume, file).await {
                     tracing::debug!(%error, "no node has a git-lfs object");
                 }
             },
@@ -87,7 +93,8 @@ impl GatewayBackend {
         work: impl FnOnce(&Arc<LargeFileIndex>) -> Result<T, LargeFileIndexError> + Send + 'static,
     ) -> Result<T, LfsRefusal> {
         let (node, volume) = (self.0.clone(), self.volume(name)?);
-        let done = tokio::task::spawn_blocking(move || work(&node.large_file_index(&volume)?));
+        let done =
+            tokio::task::spawn_blocking(move || work(&node.volumes.large_file_index(&volume)?));
         Ok(done.await.map_err(failed)??)
     }
 }
@@ -95,18 +102,18 @@ impl GatewayBackend {
 #[async_trait]
 impl LfsHost for GatewayBackend {
     fn access(&self, token: &str) -> Option<AccessGrant> {
-        self.0.authorize(token)
+        self.0.tokens.authorize(token)
     }
 
     async fn dir(&self, name: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal> {
-        if create && self.0.leaving.load(Ordering::SeqCst) {
+        if create && self.0.members.is_leaving() {
             let why = "this node is leaving the cell".to_owned();
             return Err(LfsRefusal::Busy(why));
         }
         let volume = match self.volume(name) {
             Err(LfsRefusal::NotFound(_)) if create => {
                 let n = name.clone();
-                let made = self.0.blocking(move |node| node.open_volume(&n)).await;
+                let made = self.0.blocking(move |node| node.volumes.open(&n)).await;
                 made.map_err(failed)?
             }
             found => found?,

@@ -14,8 +14,6 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -74,12 +72,12 @@ pub(super) struct PendingRestart {
 /// State inherited from the previous process.
 #[derive(Debug, Default)]
 pub(super) struct InheritedState {
-    volumes: Mutex<BTreeSet<VolumeName>>,
-    mounts: Mutex<InheritedMounts>,
+    pub(super) volumes: BTreeSet<VolumeName>,
+    pub(super) mounts: InheritedMounts,
 }
 
 #[derive(Debug, Default)]
-struct InheritedMounts {
+pub(super) struct InheritedMounts {
     all: Vec<(VolumeName, MountHandover)>,
     devices: BTreeMap<RawFd, OwnedFd>,
 }
@@ -112,8 +110,8 @@ impl InheritedState {
                     devices: r.devices.iter().filter_map(own).collect(),
                 };
                 Self {
-                    volumes: Mutex::new(r.volumes),
-                    mounts: Mutex::new(mounts),
+                    volumes: r.volumes,
+                    mounts,
                 }
             }
             Err(error) => {
@@ -121,12 +119,6 @@ impl InheritedState {
                 Self::default()
             }
         }
-    }
-
-    /// Returns whether a volume was handed over. True at most once per volume.
-    pub(super) fn take_volume(&self, volume: &VolumeName) -> bool {
-        let mut all = lock(&self.volumes);
-        all.remove(volume)
     }
 }
 
@@ -155,11 +147,11 @@ impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
         check_compatible(&program)?;
-        if self.leaving.load(Ordering::SeqCst) || self.stop.is_cancelled() {
+        if self.members.is_leaving() || self.stop.is_cancelled() {
             return Err(CommandError::failed("the node is shutting down"));
         }
-        self.prune_dead_mounts();
-        let mounts = lock(&self.mounts);
+        self.folders.prune_dead_mounts();
+        let mounts = lock(&self.folders.mounts);
         if !mounts.iter().all(FuseMount::can_be_handed_over) {
             return Err(CommandError::failed(
                 "this kernel cannot keep folders mounted during a restart: Linux 6.9 is required",
@@ -178,7 +170,7 @@ impl NodeInner {
             paused.0.push(m);
         }
         let mut volumes = Vec::new();
-        for v in self.all_volumes() {
+        for v in self.volumes.all() {
             volumes.push(v.freeze().map_err(|e| {
                 CommandError::failed(format!(
                     "volume {}: cannot commit pending writes: {e}",
@@ -197,7 +189,8 @@ impl NodeInner {
         let record = NodeHandover {
             listen: self.options.listen,
             volumes: self
-                .all_volumes()
+                .volumes
+                .all()
                 .iter()
                 .map(|v| v.name().clone())
                 .collect(),
@@ -205,7 +198,7 @@ impl NodeInner {
             devices: devices.clone(),
         };
         let bytes = record.encode().map_err(CommandError::bug)?;
-        std::fs::write(self.state_dir().join(HANDOVER_FILE), bytes).map_err(failed)?;
+        std::fs::write(self.options.state.as_path().join(HANDOVER_FILE), bytes).map_err(failed)?;
         // The handover is complete: keep the mounts paused when the guard drops.
         paused.0.clear();
         let next = PendingRestart {
@@ -220,20 +213,19 @@ impl NodeInner {
 
     /// Resumes serving the previous process's mounts. Blocking.
     pub(super) fn take_over_mounts(&self) {
-        let InheritedMounts { all, mut devices } =
-            { std::mem::take(&mut *lock(&self.inherited.mounts)) };
+        let InheritedMounts { all, mut devices } = { std::mem::take(&mut *lock(&self.inherited)) };
         for (name, handed) in all {
             let Some(device) = devices.remove(&handed.device) else {
                 continue;
             };
-            let done = self.open_volume(&name).and_then(|v| {
-                let id = self.next_mount_number();
+            let done = self.volumes.open(&name).and_then(|v| {
+                let id = self.folders.next_mount_number();
                 FuseMount::take_over(v, id, &handed, device, self.options.read_only)
                     .map_err(CommandError::from)
             });
             match done {
                 Ok(m) => {
-                    let mut mounts = lock(&self.mounts);
+                    let mut mounts = lock(&self.folders.mounts);
                     mounts.push(m);
                 }
                 Err(e) => {

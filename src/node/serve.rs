@@ -1,7 +1,5 @@
 //! Routes the requests of members by kind. Runs on the I/O runtime.
 
-mod git_objects;
-
 use std::io;
 use std::sync::Arc;
 
@@ -9,16 +7,16 @@ use async_trait::async_trait;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 
-use super::fetching::FetchHandle;
-use super::request_wire::{PeerRequestKind, read_body};
-use super::{
-    NodeInner, copies, forward, messages, objects, read_only, replicas, retention, settings,
-};
+use super::{NodeInner, forward};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::network::peers::limit_silence;
-use crate::network::peers::{PeerRequestHandler, RecvStream, SendStream};
+use crate::network::peers::{PeerRequestHandler, RecvStream, SendStream, limit_silence};
 use crate::network::transfer;
+use crate::services::copies::promises;
+use crate::services::replication::fetch_handle::FetchHandle;
+use crate::services::request_wire::{PeerRequestKind, read_body};
+use crate::services::volumes::publish;
+use crate::services::{levels, messages, objects, retention, settings};
 
 /// Maximum number of requests served concurrently. Further requests wait.
 const CONCURRENT_REQUESTS: usize = 8;
@@ -58,35 +56,60 @@ async fn route_request(
         }
         Some(PeerRequestKind::Segment) => {
             let header = limit_silence(timeouts::TRANSFER, read_body(len, &mut request)).await??;
-            FetchHandle::deliver_segment(node.fetches().values(), (peer, header), (request, reply));
+            FetchHandle::deliver_segment(
+                node.replication.fetches().values(),
+                (peer, header),
+                (request, reply),
+            );
         }
-        Some(PeerRequestKind::Copies) => copies::serve(node, peer, len, request, reply).await?,
-        Some(PeerRequestKind::Settings) => settings::serve(node, peer, len, request, reply).await?,
+        Some(PeerRequestKind::Copies) => {
+            promises::serve(node.promises.clone(), peer, len, request, reply).await?
+        }
+        Some(PeerRequestKind::Settings) => {
+            settings::serve(node.settings.clone(), peer, len, request, reply).await?
+        }
         Some(PeerRequestKind::Publish) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
-            read_only::serve_publish(node, len, request, reply).await?;
+            publish::serve_publish(node.volumes.clone(), len, request, reply).await?;
         }
-        Some(PeerRequestKind::Replicas) => replicas::serve(node, peer, len, request, reply).await?,
+        Some(PeerRequestKind::Replicas) => {
+            levels::serve(node.levels.clone(), peer, len, request, reply).await?
+        }
         Some(PeerRequestKind::Forward) => forward::serve(node, peer, len, request, reply).await?,
         Some(PeerRequestKind::Consent) => {
-            retention::consent::serve(node, len, request, reply).await?;
+            retention::consent::serve(node.retention.clone(), len, request, reply).await?;
         }
         Some(PeerRequestKind::Time) => {
-            retention::time_inquiry::serve(node, len, request, reply).await?;
+            retention::time_inquiry::serve(node.retention.clone(), len, request, reply).await?;
         }
         Some(PeerRequestKind::Inquiry) => {
-            retention::inquiry::serve(node, peer, len, request, reply).await?;
+            retention::inquiry::serve(node.retention.clone(), peer, len, request, reply).await?;
         }
         Some(PeerRequestKind::Claims) => {
-            super::placement::exchange::serve(node, len, request, reply).await?;
+            crate::services::copies::placement::exchange::serve(
+                node.placement.clone(),
+                len,
+                request,
+                reply,
+            )
+            .await?;
         }
         Some(PeerRequestKind::Inventory) => {
-            super::inventory::wire::serve(node, peer, len, request, reply).await?;
+            crate::services::handover::wire::serve(
+                node.handover.clone(),
+                peer,
+                len,
+                request,
+                reply,
+            )
+            .await?;
         }
-        Some(PeerRequestKind::Message) => messages::serve(&node, peer, len, request, reply).await?,
+        Some(PeerRequestKind::Message) => {
+            messages::serve(&node.messages, peer, len, request, reply).await?
+        }
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
-            objects::serve(node, len, request, reply).await?;
+            objects::serve(node.objects.clone(), len, request, reply).await?;
         }
         Some(kind @ (PeerRequestKind::GitObjects | PeerRequestKind::ObjectStream)) => {
             let asked = async {
@@ -101,7 +124,9 @@ async fn route_request(
             };
             let asked = limit_silence(timeouts::REQUEST, asked).await??;
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
-            let serve = move || git_objects::serve(&node, peer, asked, reply);
+            let serve = move || {
+                crate::services::replication::serve::serve(&node.replication, peer, asked, reply)
+            };
             let objects = tokio::task::spawn_blocking(serve).await??;
             tracing::debug!(peer = %peer.short(), objects, "served");
         }

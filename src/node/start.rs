@@ -1,29 +1,16 @@
 //! Startup and shutdown of a node.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use super::copies::{self, PromiseService};
 use super::git_host::GatewayBackend;
 use super::handlers::NodeHandlers;
 use super::join::MembershipOrigin;
-use super::keep::tags::NodeTags;
-use super::keep::{self, NodeVolumes};
-use super::objects::catalog::ObjectCatalog;
-use super::objects::spread;
-use super::replicate;
-use super::restart::{self, InheritedState};
-use super::retention::{self, ExpiryService};
+use super::restart::InheritedState;
 use super::serve::PeerRequestRouter;
-use super::settings::{self, SettingsStore};
-use super::tokens::AccessTokens;
-use super::{NodeInner, VolumeName};
+use super::{NodeInner, VolumeName, restart};
 use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
@@ -31,12 +18,15 @@ use crate::control::lock::StateLock;
 use crate::control::readiness::ReadinessReporter;
 use crate::control::server::ControlServer;
 use crate::interfaces::api::ApiGateway;
+use crate::interfaces::fuse::folders::FolderTable;
 use crate::interfaces::git::GitGateway;
 use crate::interfaces::http;
 use crate::interfaces::http::HttpSite;
 use crate::interfaces::lfs::LfsGateway;
-use crate::network::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork};
-use crate::network::transfer::{TransferInbox, TransferService};
+use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
+use crate::services::blocking::Blocking;
+use crate::services::volumes::MountedFolders as _;
+use crate::services::wiring::{ServiceInputs, Services};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -82,7 +72,7 @@ async fn serve(
     readiness: &ReadinessReporter,
     lock: &StateLock,
 ) -> CommandResult<()> {
-    let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
+    let key = NodeKey::load_or_create(&options.state.join("node.members.key"))?;
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
     options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
@@ -93,25 +83,42 @@ async fn serve(
         &options.name,
     );
     config.rate_limits = options.rate_limits;
-    config.is_paused = super::traffic::was_paused(&options.state);
+    config.is_paused = crate::services::replication::traffic::was_paused(&options.state);
     let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();
-    let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
-    let (node, inbox) = build_node(options, key, &cell, inherited, core)?;
-    config.refuses_first_release = node.expiry.has_gaps();
-    let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
+    let folders = Arc::<FolderTable>::default();
+    let (services, queues) = Services::open(ServiceInputs {
+        options,
+        key,
+        cell: cell.id(),
+        is_read_only_member: cell.is_read_only(),
+        folders: folders.clone(),
+        inherited_volumes: inherited.volumes,
+    })?;
+    config.refuses_first_release = services.retention.state.has_gaps();
+    let node = Arc::new(NodeInner {
+        services,
+        folders,
+        api: OnceLock::new(),
+        hot_files: Default::default(),
+        inherited: Mutex::new(inherited.mounts),
+        pending_restart: Mutex::default(),
+    });
+    let handler = Arc::new(PeerRequestRouter(Arc::downgrade(&node)));
+    let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
+    let transfers = node.services.connect((peers.clone(), events), queues)?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;
     let result = match start_services(&node, lock, port, origin, readiness).await {
         Ok(()) => {
             signals.wait(&node).await;
-            restart_if_requested(&node, &tasks.peers).await
+            restart_if_requested(&node, &peers).await
         }
         Err(f) => Err(f),
     };
-    drain(&node, &tasks.peers, tasks.replicator).await;
-    if let Err(e) = tasks.transfers.await {
+    drain(&node, &peers).await;
+    if let Err(e) = transfers.await {
         tracing::error!(error = %e, "the transfer task failed");
     }
     result
@@ -134,125 +141,9 @@ impl HttpPort {
     }
 }
 
-/// Loads the node's own state files and builds the node, without starting any task.
-fn build_node(
-    options: NodeOptions,
-    key: NodeKey,
-    cell: &CellMembership,
-    inherited: InheritedState,
-    core: mpsc::Sender<replicate::ReplicatorMessage>,
-) -> CommandResult<(Arc<NodeInner>, TransferInbox)> {
-    let tokens = AccessTokens::load_or_create(&options.state.join("tokens"))
-        .map_err(CommandError::failed)?;
-    let state = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
-    let tags =
-        NodeTags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
-    let copies = PromiseService::open(options.state.join("promises"));
-    let copies = copies.map_err(|e| state("the node's promises", e))?;
-    let settings = SettingsStore::open(&options.state, cell.id())?;
-    let objects = ObjectCatalog::open(options.state.join("objects"));
-    let objects = objects.map_err(|e| state("the catalog of objects", e))?;
-    let mut inbox = None;
-    let node = Arc::new_cyclic(|me| NodeInner {
-        transfers: {
-            let (transfers, i) = TransferService::new(Arc::new(NodeVolumes(me.clone())));
-            inbox = Some(i);
-            transfers
-        },
-        scans: keep::ScanQueue::default(),
-        retention: keep::state::RetentionStates::default(),
-        expiry: ExpiryService::open(&options.state),
-        tags,
-        eviction_needed: tokio::sync::Notify::new(),
-        copies,
-        placement: super::placement::PlacementService::new(),
-        pack_scrubber: Default::default(),
-        announced_volumes: Default::default(),
-        arrivals: tokio::sync::Notify::new(),
-        objects,
-        object_sync: spread::CatalogSync::default(),
-        api: OnceLock::new(),
-        hot_files: super::api_host::HotFileCache::default(),
-        runtime: tokio::runtime::Handle::current(),
-        options,
-        key,
-        peers: OnceLock::new(),
-        volumes: RwLock::default(),
-        opening: Mutex::default(),
-        open_failures: Mutex::default(),
-        mounts: Mutex::default(),
-        next_mount: 1.into(),
-        replicator: core,
-        tokens,
-        settings,
-        behind: Mutex::default(),
-        fetches: Mutex::default(),
-        inventory: Default::default(),
-        fetch_stalls: Default::default(),
-        events: Arc::default(),
-        messages: Default::default(),
-        entry_file_lock: Default::default(),
-        clock_skews: Mutex::new(BTreeMap::new()),
-        large_file_indexes: Mutex::default(),
-        histories: Mutex::default(),
-        is_read_only: cell.is_read_only(),
-        leaving: AtomicBool::new(false),
-        attribute_scanners: Mutex::default(),
-        reconnecting: Mutex::default(),
-        inherited,
-        pending_restart: Mutex::default(),
-        stop: CancellationToken::new(),
-        me: me.clone(),
-    });
-    Ok((node, inbox.expect("new_cyclic has run its closure")))
-}
-
-/// The background tasks that the shutdown has to stop or await.
-struct NodeTasks {
-    peers: Arc<PeerNetwork>,
-    replicator: tokio::task::JoinHandle<()>,
-    transfers: tokio::task::JoinHandle<()>,
-}
-
-impl NodeTasks {
-    /// Opens the UDP port and starts all background tasks.
-    async fn spawn(
-        node: &Arc<NodeInner>,
-        config: PeerConfig,
-        cell: CellMembership,
-        messages: mpsc::Receiver<replicate::ReplicatorMessage>,
-        inbox: TransferInbox,
-    ) -> CommandResult<Self> {
-        let handler = Arc::new(PeerRequestRouter(Arc::downgrade(node)));
-        let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
-        if node.peers.set(peers.clone()).is_err() {
-            return Err(CommandError::bug("peers were started twice"));
-        }
-        node.gossip_meetings();
-        let replicator = tokio::spawn(replicate::run(node.clone(), messages, events));
-        let (transfers, to, end) = (node.transfers.clone(), peers.clone(), node.stop.clone());
-        let transfers = tokio::spawn(async move { transfers.run(to, inbox, end).await });
-        tokio::spawn(keep::run(node.clone()));
-        tokio::spawn(keep::eviction::run(node.clone()));
-        tokio::spawn(keep::scrub::run(node.clone()));
-        tokio::spawn(keep::pack_scrub::run(node.clone()));
-        tokio::spawn(copies::run(node.clone()));
-        tokio::spawn(settings::run(node.clone(), peers.clone()));
-        peers.set_state(super::member_state::VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
-        node.publish_entries(&peers);
-        node.publish_tags()?;
-        tokio::spawn(super::events::run(node.clone()));
-        Ok(Self {
-            peers,
-            replicator,
-            transfers,
-        })
-    }
-}
-
 /// Applies `--join` on a node that was a member before this start.
 async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> CommandResult<()> {
-    match node.reconnect(&node.options.join).await {
+    match node.members.reconnect(&node.options.join).await {
         Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
         // After `cellfs restart` programs are using the folders, so the node must keep running.
         Err(failure) if crate::control::restart::takes_over() => readiness.note(failure.what),
@@ -270,9 +161,9 @@ async fn start_services(
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
     let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
-    node.clear_scratch();
+    node.history.clear_scratch();
     if origin == MembershipOrigin::Founded
-        && let Err(failure) = node.store_default_policy().await
+        && let Err(failure) = node.inventory.store_default_policy().await
     {
         readiness.note(format!("old versions are kept forever: {}", failure.what));
     }
@@ -283,7 +174,7 @@ async fn start_services(
         Ok(())
     })
     .await?;
-    for v in node.all_volumes() {
+    for v in node.volumes.all() {
         if v.is_waiting_for_space() {
             readiness.note(format!(
                 "volume {}: the disk is full: reads work, but nothing is written until there is \
@@ -294,26 +185,23 @@ async fn start_services(
     }
     let exe = std::env::current_exe().map_err(CommandError::bug)?;
     let host = Arc::new(GatewayBackend(node.clone()));
-    let git =
-        GitGateway::open(host.clone(), &node.state_dir().join("git-door"), &exe).map_err(|e| {
-            CommandError::failed(format!("cannot start the git gateway: {e}"))
-                .hint("apt-get install git")
-        })?;
+    let git = GitGateway::open(
+        host.clone(),
+        &node.options.state.as_path().join("git-door"),
+        &exe,
+    )
+    .map_err(|e| {
+        CommandError::failed(format!("cannot start the git gateway: {e}"))
+            .hint("apt-get install git")
+    })?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), host.clone()));
     let api = Arc::new(ApiGateway::new(lfs, host));
     node.api.get_or_init(|| Arc::downgrade(&api));
-    tokio::spawn(spread::run(node.clone()));
-    tokio::spawn(super::placement::run(node.clone()));
-    tokio::spawn(super::inventory::handover::run(node.clone()));
-    tokio::spawn(super::inventory::last_copies::run(node.clone()));
-    tokio::spawn(retention::run(node.clone()));
-    tokio::spawn(retention::presence::run(node.clone()));
-    tokio::spawn(retention::history::run(node.clone()));
-    tokio::spawn(retention::clocks::run(node.clone()));
+    node.start_volume_jobs();
     // After `cellfs restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
     if was_off && node.options.join.is_empty() {
-        node.catch_up_on_purges(readiness).await;
+        node.retention.catch_up_on_purges(readiness).await;
     }
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
@@ -323,8 +211,7 @@ async fn start_services(
         plain_http: node.options.plain_http,
     };
     tokio::spawn(http::serve(port.listener, site, node.stop.clone()));
-    let peers = node.require_peers()?.clone();
-    tokio::spawn(super::mirrors::run(node.clone(), peers));
+    node.start_mirrors();
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     tokio::spawn(control.run(Arc::new(NodeHandlers(node.clone())), node.stop.clone()));
@@ -333,7 +220,7 @@ async fn start_services(
     } else {
         reconnect_at_start(node, readiness).await?;
         if was_off && !node.options.join.is_empty() {
-            node.catch_up_on_purges(readiness).await;
+            node.retention.catch_up_on_purges(readiness).await;
         }
     }
     if let Some(dir) = dir.clone() {
@@ -366,7 +253,7 @@ async fn restart_if_requested(
 
 /// Opens the volumes on disk and the volume to mount.
 async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<()> {
-    let dir = node.volumes_dir();
+    let dir = node.volumes.dir();
     crate::base::durable::create_dirs(&dir).map_err(CommandError::failed)?;
     let mut names = vec![volume.clone()];
     for e in std::fs::read_dir(&dir).map_err(CommandError::failed)? {
@@ -377,7 +264,7 @@ async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<(
     }
     for name in names {
         // `cellfs status` reports a volume that does not open. Only mounting that volume fails.
-        if let Err(failure) = node.blocking(move |n| n.open_volume(&name)).await {
+        if let Err(failure) = node.blocking(move |n| n.volumes.open(&name)).await {
             tracing::error!("{}", failure.what);
         }
     }
@@ -389,16 +276,14 @@ async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Read
     let began = Instant::now();
     while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.stop.is_cancelled() {
         let shown = node
-            .volume(volume)
+            .volumes
+            .get(volume)
             .is_some_and(|v| !v.view().heads.is_empty());
-        let behind = {
-            let b = lock(&node.behind);
-            b.get(volume).copied().unwrap_or(0)
-        };
+        let behind = node.replication.behind(volume);
         if behind == 0 && (shown || began.elapsed() > FIRST_HEAD_TIMEOUT) {
             return;
         }
-        let fetch = node.fetches().get(volume).cloned();
+        let fetch = node.replication.fetches().get(volume).cloned();
         readiness.sync(fetch.map(|f| f.progress()).unwrap_or_default());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -434,19 +319,15 @@ impl ShutdownSignals {
 }
 
 /// Detaches mounts, commits journals and notifies peers.
-async fn drain(
-    node: &Arc<NodeInner>,
-    peers: &Arc<PeerNetwork>,
-    replicator: tokio::task::JoinHandle<()>,
-) {
+async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
     let work = node.blocking(|n| {
-        n.unmount_all();
-        for v in n.all_volumes() {
+        n.folders.unmount_all();
+        for v in n.volumes.all() {
             if let Err(e) = v.stop() {
                 tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");
             }
         }
-        n.save_retention_ledger();
+        n.retention.save_retention_ledger();
         Ok(())
     });
     if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {
@@ -455,6 +336,6 @@ async fn drain(
     // Give the last announcements time to leave before closing connections.
     tokio::time::sleep(Duration::from_millis(200)).await;
     node.stop.cancel();
-    replicator.abort();
+
     peers.shutdown().await;
 }

@@ -1,4 +1,12 @@
-//! Keeps copies of large files.
+//! Keeps copies of large files and objects.
+//!
+//! [`keep`] applies this node's own rules, and [`placement`] the cell's number of copies, by the pure
+//! [`rules`]. A copy goes only on the strength of [`promises`]. [`scrub`] verifies what is stored.
 
+pub(crate) mod keep;
+pub(crate) mod pass_trigger;
 pub mod placement;
 pub mod promises;
+pub mod rules;
+pub(crate) mod scan_queue;
+pub(super) mod scrub;

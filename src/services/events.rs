@@ -1,17 +1,384 @@
-//! A node's event log: the order in which the node learned of versions and of changes of members.
+//! Keeps the event log up to date, and lets readers wait for events.
 //!
-//! An entry about a volume names only commits. Readers compute the paths, so an event costs little
-//! while nobody watches. The log is derived: the node appends the difference between its present
-//! state and the [`entry::LogSummary`], so a crash delays entries and never drops a version.
+//! A commit only marks its volume. The marked volumes are logged by the next reader, or by a task
+//! one second later. That task also reports the free disk space.
 //!
-//! Invariant: a reader sees only durable entries, so a cursor keeps its meaning after a crash.
-//! After a restore from a backup, a cursor keeps its meaning or is refused.
-//! Starts no threads.
+//! Invariant: a commit is durable before the log names it. Lock order: `recorder` < `marks`, and
+//! `recorder` < the locks of volumes and peers.
 
 pub mod entry;
 pub mod log;
-pub mod members;
-mod runs;
-mod segment;
+pub(crate) mod render;
+pub(crate) mod runs;
+pub(crate) mod segment;
+pub(crate) mod sightings;
 #[cfg(test)]
 mod tests;
+pub mod tracker;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use self::entry::{CursorError, EventCursor, EventLogEntry, LoggedHeads, VolumeTransition};
+use self::log::{EVENT_LOG_BYTES_MAX, EventLog, EventLogError, NumberedEntry};
+use self::sightings::is_reported_key;
+use self::tracker::MemberTracker;
+use crate::base::access::AccessGrant;
+use crate::base::config::NodeOptions;
+use crate::base::id::{Oid, VolumeName};
+use crate::base::sync::lock;
+use crate::base::{clock, jobs};
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{EventPage, EventQuery, START_CURSOR};
+use crate::network::peers::PeerEvent;
+use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::services::members::state_keys::is_mirror_key;
+use crate::services::volumes::VolumeService;
+use crate::volume::{Volume, VolumeResult};
+
+/// Without readers, commits are logged in batches of this duration.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// Readers wait this long after an append, so that their syncs do not compete with each commit.
+const READ_PAUSE: Duration = Duration::from_millis(25);
+/// The pause after the log could not be written.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How often an idle node measures its disk.
+const IDLE_CHECK: Duration = Duration::from_secs(30);
+/// The longest wait of one query, which is below the timeout of the control client.
+const WAIT_MAX: Duration = Duration::from_secs(100);
+/// More commits than this, arriving at once, become a single event.
+const LISTED_COMMITS_MAX: usize = 10_000;
+/// Entries read from the log at once.
+const PAGE_ENTRIES_MAX: usize = 256;
+/// Half of the control connections, so that watchers cannot lock other commands out.
+const WATCHERS_MAX: usize = crate::control::CONNECTIONS_MAX / 2;
+/// Readers that compute paths at the same time.
+const RENDERERS_MAX: usize = 2;
+
+/// Logs what happens in the cell, and serves the readers of the log.
+pub(crate) struct EventService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) state: EventState,
+}
+
+/// The event log and what it lacks.
+#[derive(Debug)]
+pub(crate) struct EventState {
+    recorder: Mutex<EventRecorder>,
+    marks: Mutex<UnloggedChanges>,
+    /// Why the last attempt to write the log failed.
+    failure: Mutex<Option<String>>,
+    next_read: Mutex<Instant>,
+    /// Signals each new mark.
+    changed: watch::Sender<()>,
+    members_changed: Notify,
+    watchers: Semaphore,
+    renderers: Semaphore,
+    started: Instant,
+}
+
+#[derive(Debug, Default)]
+struct EventRecorder {
+    /// Opened on first use, so that a full disk does not prevent a start.
+    log: Option<EventLog>,
+    tracker: MemberTracker,
+    /// When the members must be compared again, even without a mark.
+    members_due: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct UnloggedChanges {
+    volumes: BTreeSet<VolumeName>,
+    members: bool,
+}
+
+/// Why a query has no answer.
+#[derive(Debug)]
+pub(crate) enum EventQueryError {
+    Cursor(CursorError),
+    Failed(CommandError),
+}
+
+impl From<CommandError> for EventQueryError {
+    fn from(failure: CommandError) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<EventQueryError> for CommandError {
+    fn from(error: EventQueryError) -> Self {
+        let hint = "--since start prints all retained events; without a cursor, watch starts now";
+        match error {
+            EventQueryError::Cursor(why @ CursorError::Malformed) => Self::usage(why).hint(hint),
+            EventQueryError::Cursor(why) => Self::failed(why).hint(hint),
+            EventQueryError::Failed(failure) => failure,
+        }
+    }
+}
+
+impl Default for EventState {
+    fn default() -> Self {
+        Self {
+            recorder: Mutex::default(),
+            marks: Mutex::new(UnloggedChanges {
+                volumes: BTreeSet::new(),
+                members: true,
+            }),
+            failure: Mutex::default(),
+            next_read: Mutex::new(Instant::now()),
+            changed: watch::Sender::new(()),
+            members_changed: Notify::new(),
+            watchers: Semaphore::new(WATCHERS_MAX),
+            renderers: Semaphore::new(RENDERERS_MAX),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl EventService {
+    /// Notes that a volume's view has changed.
+    pub(crate) fn mark_volume(&self, volume: &VolumeName) {
+        lock(&self.state.marks).volumes.insert(volume.clone());
+        self.state.changed.send_replace(());
+    }
+
+    /// Notes that the members may have changed.
+    pub(crate) fn mark_members(&self) {
+        lock(&self.state.marks).members = true;
+        self.state.members_changed.notify_one();
+        self.state.changed.send_replace(());
+    }
+
+    /// Marks the members if a peer event concerns them.
+    pub(crate) fn observe(&self, event: &PeerEvent) {
+        match event {
+            PeerEvent::Announce { .. } => {}
+            PeerEvent::State { key, .. } if !is_reported_key(key) && !is_mirror_key(key) => {}
+            _ => self.mark_members(),
+        }
+    }
+
+    /// Returns a receiver that wakes after each change of a view or of the members.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.state.changed.subscribe()
+    }
+
+    /// Returns why events are delayed, if they are.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let failure = lock(&self.state.failure).clone();
+        failure.map(|why| format!("events are delayed, because their log cannot be written: {why}"))
+    }
+}
+
+/// Logs changes and measures the disk until the node stops.
+pub(crate) async fn run(service: Arc<EventService>) {
+    let mut changes = service.subscribe();
+    loop {
+        changes.mark_unchanged();
+        let pass = service.blocking(|service| {
+            service.report_disk_space();
+            let mut recorder = lock(&service.state.recorder);
+            let is_logged = service.log_changes(&mut recorder).is_ok();
+            let is_done = is_logged && lock(&service.state.failure).is_none();
+            Ok((is_done, recorder.members_due))
+        });
+        let pass = jobs::try_round("cannot log events", pass).await;
+        let (is_done, members_due) = pass.unwrap_or_default();
+        let due = Instant::now() + if is_done { IDLE_CHECK } else { RETRY_DELAY };
+        let due = members_due.map_or(due, |members_due| members_due.min(due));
+        let batch_is_due = async {
+            let _ = changes.changed().await;
+            sleep(BATCH_DELAY).await;
+        };
+        tokio::select! {
+            // The links that close at shutdown are no lost members.
+            biased;
+            () = service.stop.cancelled() => return,
+            () = service.state.members_changed.notified() => {}
+            () = batch_is_due => {}
+            () = sleep_until(due) => {}
+        }
+    }
+}
+
+impl EventService {
+    /// Appends the marked changes. Whatever fails stays marked. Blocking.
+    fn log_changes<'a>(&self, recorder: &'a mut EventRecorder) -> io::Result<&'a mut EventLog> {
+        let report = |error: &io::Error| *lock(&self.state.failure) = Some(error.to_string());
+        let log = match &mut recorder.log {
+            Some(log) => log,
+            closed => {
+                let log = EventLog::open(
+                    self.options.state.as_path().join("events"),
+                    EVENT_LOG_BYTES_MAX,
+                );
+                closed.insert(log.inspect_err(report)?)
+            }
+        };
+        let mut marks = std::mem::take(&mut *lock(&self.state.marks));
+        let (now, started) = (Instant::now(), self.state.started);
+        marks.members |= recorder.members_due.is_some_and(|due| due <= now);
+        let (mut entries, mut failure) = (Vec::new(), None);
+        if marks.members
+            && !self.stop.is_cancelled()
+            && let Some(sightings) = self.member_sightings()
+        {
+            let now_ms = u64::try_from((now - started).as_millis()).unwrap_or(u64::MAX);
+            let logged = &log.summary().members;
+            let (changes, due_ms) = recorder.tracker.compare(logged, &sightings, now_ms);
+            entries = changes;
+            recorder.members_due = due_ms.map(|ms| started + Duration::from_millis(ms));
+        }
+        for volume in marks
+            .volumes
+            .iter()
+            .filter_map(|name| self.volumes.get(name))
+        {
+            let logged = log.summary().views.get(volume.name()).cloned();
+            match volume_entries(&volume, logged.unwrap_or_default()) {
+                Ok(new) => entries.extend(new),
+                Err(error) => failure = Some(format!("volume {}: {error}", volume.name())),
+            }
+        }
+        let appended = log.append(clock::now_ms() / 1000, &entries);
+        if !entries.is_empty() {
+            *lock(&self.state.next_read) = now + READ_PAUSE;
+        }
+        let failure = failure.or_else(|| appended.as_ref().err().map(ToString::to_string));
+        if failure.is_some() {
+            let mut again = lock(&self.state.marks);
+            again.members |= marks.members;
+            again.volumes.extend(marks.volumes);
+        }
+        let is_whole = failure.is_none();
+        let earlier_failure = std::mem::replace(&mut *lock(&self.state.failure), failure);
+        if appended.is_ok() && (!entries.is_empty() || is_whole && earlier_failure.is_some()) {
+            // Readers must wake, although neither a deadline nor a recovery sets a mark.
+            self.state.changed.send_replace(());
+        }
+        appended.map(|()| log)
+    }
+
+    /// Returns the cursor that `since` stands for, and the next entries. Blocking.
+    fn read_entries(
+        &self,
+        since: Option<&str>,
+    ) -> Result<(EventCursor, Vec<NumberedEntry>), EventLogError> {
+        let given = since.filter(|text| *text != START_CURSOR);
+        let given = given.map(str::parse::<EventCursor>).transpose()?;
+        let mut recorder = lock(&self.state.recorder);
+        let log = self.log_changes(&mut recorder)?;
+        let cursor = match (given, since) {
+            (Some(cursor), _) => cursor,
+            (None, Some(_)) => log.start(),
+            (None, None) => log.sync()?,
+        };
+        Ok((cursor, log.read(cursor, PAGE_ENTRIES_MAX)?))
+    }
+
+    /// Answers a query of `cellfs watch`.
+    pub(crate) async fn watch_events(
+        self: &Arc<Self>,
+        query: EventQuery,
+    ) -> CommandResult<EventPage> {
+        let _slot = self.state.watchers.try_acquire().map_err(|_| {
+            CommandError::failed(format!("the node serves at most {WATCHERS_MAX} watchers"))
+                .hint("end another `cellfs watch`, or use GET /v1/events")
+        })?;
+        if query.volume.is_some() && query.since.is_none() {
+            self.volumes.require(query.volume.clone())?;
+        }
+        let page = self.next_events(query, None).await;
+        page.map_err(|error| match self.stop.is_cancelled() {
+            // With this code, `cellfs watch` waits for the next start.
+            true => CommandError::new(CommandExitCode::Unreachable, "the node is stopping"),
+            false => error.into(),
+        })
+    }
+
+    /// Returns the events that a query selects and a token may see, waiting for the first one.
+    pub(crate) async fn next_events(
+        self: &Arc<Self>,
+        mut query: EventQuery,
+        grant: Option<AccessGrant>,
+    ) -> Result<EventPage, EventQueryError> {
+        let deadline = Instant::now() + Duration::from_secs(query.wait_s).min(WAIT_MAX);
+        let mut changes = self.subscribe();
+        loop {
+            let next_read = *lock(&self.state.next_read);
+            sleep_until(next_read).await;
+            changes.mark_unchanged();
+            let (asked, grant) = (query.clone(), grant.clone());
+            let turn = self.state.renderers.acquire().await;
+            let read = self.blocking(move |this| {
+                let read = this.read_entries(asked.since.as_deref());
+                Ok(read.map(|(cursor, entries)| {
+                    let page = render::render_page(this, &asked, grant.as_ref(), cursor, &entries);
+                    (page, entries.is_empty())
+                }))
+            });
+            let read = read.await?;
+            drop(turn);
+            let (page, is_at_end) = match (read, &query.since) {
+                (Ok(read), _) => read,
+                (Err(EventLogError::Cursor(why)), _) => return Err(EventQueryError::Cursor(why)),
+                (Err(error), None) => return Err(CommandError::failed(error).into()),
+                // A reader with a cursor outlasts a full disk. The task signals the recovery.
+                (Err(error), Some(since)) => {
+                    tracing::debug!(%error, "a reader of events waits");
+                    let (events, cursor) = (Vec::new(), since.clone());
+                    (EventPage { events, cursor }, true)
+                }
+            };
+            if !page.events.is_empty() || query.since.is_none() || Instant::now() >= deadline {
+                return Ok(page);
+            }
+            query.since = Some(page.cursor.clone());
+            if is_at_end {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    () = sleep_until(deadline) => return Ok(page),
+                    () = self.stop.cancelled() => return Ok(page),
+                }
+            }
+        }
+    }
+}
+
+/// Returns the entries that lead from the heads `logged` to the volume's view.
+fn volume_entries(volume: &Volume, logged: LoggedHeads) -> VolumeResult<Vec<EventLogEntry>> {
+    let view = volume.view();
+    let heads: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+    let whole = VolumeTransition {
+        volume: volume.name().clone(),
+        old: logged,
+        new: LoggedHeads::new(&heads),
+    };
+    if whole.old == whole.new {
+        return Ok(Vec::new());
+    }
+    volume.sync_heads(&view)?;
+    let mut entries = Vec::new();
+    match volume.commits_since(&view, &whole.old.ids(), LISTED_COMMITS_MAX)? {
+        Some(commits) => entries.extend(commits.into_iter().map(|(id, parents)| {
+            EventLogEntry::Version(VolumeTransition {
+                volume: whole.volume.clone(),
+                old: LoggedHeads::new(&parents),
+                new: LoggedHeads::new(&[id]),
+            })
+        })),
+        None => entries.push(EventLogEntry::Version(whole.clone())),
+    }
+    entries.push(EventLogEntry::View(whole));
+    Ok(entries)
+}

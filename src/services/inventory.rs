@@ -1,7 +1,189 @@
-//! What content exists, and who has it.
+//! What content exists, and why it is kept.
+//!
+//! [`kinds`] has the pure rules. [`policy`] stores the retention policy that they apply, and
+//! [`kept_versions`] lists the old versions that it keeps. This file lists the current content.
+//!
+//! Threads: any that may block.
 
-pub mod handover;
+pub(crate) mod kept_versions;
 pub mod kinds;
-pub mod search;
+pub(crate) mod policy;
 #[cfg(test)]
 mod tests;
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, Mutex};
+
+use self::kinds::{ContentKind, CopyHolding};
+use crate::base::cid::Cid;
+use crate::base::config::NodeOptions;
+use crate::base::id::{FileId, Oid, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::readable::format_bytes;
+use crate::base::stamp::Stamp;
+use crate::base::sync::lock;
+use crate::services::objects::ObjectService;
+use crate::services::objects::catalog::CatalogEntry;
+use crate::services::settings::SettingsService;
+use crate::storage::chunk::Sha256;
+use crate::volume::large_file_list::LargeFileList;
+use crate::volume::paths::ViewPathResolver;
+use crate::volume::versions::{DeletedFile, VersionIndex};
+use crate::volume::{Volume, VolumeResult};
+
+/// Knows what content a volume has, and which old versions the policy keeps.
+pub(crate) struct InventoryService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) state: InventoryState,
+}
+
+/// One piece of large content of a volume.
+#[derive(Clone, Debug)]
+pub(crate) struct InventoryItem {
+    pub(crate) kind: ContentKind,
+    pub(crate) sha256: Sha256,
+    /// `None` if this node has no manifest of the content.
+    pub(crate) head: Option<Oid>,
+    pub(crate) len: Option<u64>,
+    /// The file that has the content or had it last, and the commit that took the content from it.
+    pub(crate) file: Option<(FileId, Option<Stamp>)>,
+    pub(crate) deleted: Option<Arc<DeletedFile>>,
+    /// The entry in the catalog, if the content is listed for being an object.
+    pub(crate) object: Option<CatalogEntry>,
+}
+
+impl InventoryItem {
+    pub(crate) fn new(
+        volume: &Volume,
+        kind: ContentKind,
+        sha256: Sha256,
+        head: Option<Oid>,
+    ) -> Self {
+        let manifest = head.and_then(|head| volume.manifest_head(&head).ok());
+        Self {
+            kind,
+            sha256,
+            head: head.filter(|_| manifest.is_some()),
+            len: manifest.map(|it| it.len),
+            file: None,
+            deleted: None,
+            object: None,
+        }
+    }
+
+    /// Returns what this node has of the content.
+    pub(crate) fn own_holding(&self, volume: &Volume) -> CopyHolding {
+        self.head
+            .map_or(CopyHolding::Incomplete, |head| own_holding(volume, &head))
+    }
+
+    /// Names the content for people, such as `volume cell: old version film.mp4 (5.0 MiB)`.
+    pub(crate) fn describe(&self, volume: &Volume) -> String {
+        let view = volume.view();
+        let path = self.file.and_then(|(id, _)| {
+            let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
+            VolumePath::new(
+                current
+                    .as_deref()
+                    .or_else(|| self.deleted.as_ref().map(|it| &it.path))?,
+            )
+            .ok()
+        });
+        let name = match (path, self.kind) {
+            (Some(path), _) => path.to_string(),
+            (None, ContentKind::Object) => Cid::File(self.sha256.0).to_string(),
+            (None, _) => self.sha256.to_string(),
+        };
+        let size = self.len.map(|len| format!(" ({})", format_bytes(len)));
+        let (volume, noun) = (volume.name(), self.kind.rules().noun);
+        format!("volume {volume}: {noun} {name}{}", size.unwrap_or_default())
+    }
+}
+
+pub(crate) fn own_holding(volume: &Volume, head: &Oid) -> CopyHolding {
+    match volume.missing_chunks(head, 1) {
+        Ok(missing) if missing.is_empty() && volume.is_cached_only(head) => CopyHolding::Cached,
+        Ok(missing) if missing.is_empty() => CopyHolding::Retained,
+        _ => CopyHolding::Incomplete,
+    }
+}
+
+/// Visits the volume's objects, in batches that need little memory.
+pub(crate) fn visit_objects(
+    service: &InventoryService,
+    volume: &Arc<Volume>,
+    visit: &mut dyn FnMut(InventoryItem),
+) -> VolumeResult<()> {
+    let mut after = None;
+    loop {
+        let batch = service.objects.catalog.batch_after(volume.name(), after);
+        let Some(last) = batch.last() else {
+            return Ok(());
+        };
+        after = Some(last.sha256);
+        for entry in batch {
+            let head = service.objects.object_head(volume, entry.sha256)?;
+            visit(InventoryItem {
+                len: Some(entry.len),
+                object: Some(entry),
+                ..InventoryItem::new(volume, ContentKind::Object, Sha256(entry.sha256), head)
+            });
+        }
+    }
+}
+
+/// Lists the content without a path in the folder that this node retains, and whose rules say
+/// `is_synced`. Reads no history of the folder.
+pub(crate) fn list_pathless_writes(
+    service: &InventoryService,
+    volume: &Arc<Volume>,
+) -> VolumeResult<Vec<InventoryItem>> {
+    let mut items = Vec::new();
+    let mut add = |item: InventoryItem| {
+        if item.kind.rules().is_synced && item.head.is_some_and(|it| volume.is_retained(&it)) {
+            items.push(item);
+        }
+    };
+    visit_objects(service, volume, &mut add)?;
+    let files = service.state.current_files(volume)?;
+    let files: HashSet<Oid> = files.into_iter().map(|it| it.1).collect();
+    for sha256 in service.with_version_index(volume, |index| index.current_ref_contents(volume))? {
+        let head = service.objects.object_head(volume, sha256.0)?;
+        if !head.is_some_and(|head| files.contains(&head)) {
+            add(InventoryItem::new(
+                volume,
+                ContentKind::LfsFile,
+                sha256,
+                head,
+            ));
+        }
+    }
+    Ok(items)
+}
+
+/// The node's state for its inventory.
+#[derive(Debug, Default)]
+pub(crate) struct InventoryState {
+    indexes: Mutex<BTreeMap<VolumeName, Arc<Mutex<VersionIndex>>>>,
+    files: Mutex<BTreeMap<VolumeName, LargeFileList>>,
+}
+
+impl InventoryState {
+    pub(crate) fn index(&self, volume: &VolumeName) -> Arc<Mutex<VersionIndex>> {
+        let mut indexes = lock(&self.indexes);
+        indexes.entry(volume.clone()).or_default().clone()
+    }
+
+    /// Returns the manifest heads of the view's large files. Reads only what has changed.
+    pub(crate) fn current_files(&self, volume: &Volume) -> VolumeResult<Vec<(FileId, Oid)>> {
+        let mut lists = lock(&self.files);
+        // After an error the list has gaps, so it returns to the table only on success.
+        let mut list = lists.remove(volume.name()).unwrap_or_default();
+        list.update(volume)?;
+        let files = list.heads().collect();
+        lists.insert(volume.name().clone(), list);
+        Ok(files)
+    }
+}

@@ -1,3 +1,77 @@
-//! Consistency levels.
+//! Consistency levels on a running node: asks members to confirm writes and to name versions.
+//!
+//! [`confirm`] waits until a write is durable on enough nodes, [`versions`] brings newer versions
+//! here before a read, [`sync`] serves the command, and [`answer`] is the side of the asked member. [`crate::services::levels::counting`] does
+//! the counting.
+//!
+//! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
+//! with disk access on blocking threads.
 
+pub(crate) mod answer;
+pub(crate) mod confirm;
 pub mod counting;
+pub(crate) mod objects;
+pub(crate) mod sync;
+pub(crate) mod versions;
+pub(crate) mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::base::id::NodeId;
+use crate::control::wire::LackingNode;
+use crate::network::peers::MemberInfo;
+use crate::network::transfer::TransferService;
+use crate::services::copies::keep::KeepService;
+use crate::services::copies::pass_trigger::PassTrigger;
+use crate::services::copies::placement::PlacementService;
+use crate::services::inventory::InventoryService;
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
+use crate::services::roles::RoleService;
+use crate::services::volumes::VolumeService;
+
+pub(crate) use self::answer::serve;
+
+/// Pause before a member is asked again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The most nodes that a report names.
+const NAMED_MAX: usize = 32;
+
+const REASON_SILENT: &str = "no answer yet";
+const REASON_BEHIND: &str = "still receiving";
+
+/// Waits until writes have reached their level, and answers the members that wait.
+pub(crate) struct LevelService {
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) passes: Arc<PassTrigger>,
+}
+
+/// Lists the members for which `reason` gives one.
+fn name_lacking(
+    members: &[MemberInfo],
+    reason: impl Fn(NodeId) -> Option<&'static str>,
+) -> Vec<LackingNode> {
+    let describe = |member: &MemberInfo| {
+        Some(LackingNode {
+            reason: reason(member.node)?.to_owned(),
+            node: member.node.to_string(),
+            name: member.name.clone(),
+        })
+    };
+    members
+        .iter()
+        .filter_map(describe)
+        .take(NAMED_MAX)
+        .collect()
+}

@@ -1,3 +1,130 @@
-//! Access tokens.
+//! Decides what a token permits.
+//!
+//! The named tokens of the cell come from the settings. The two tokens of `cellfs url` are valid on
+//! this node only, and are stored in the state directory, readable only by the owner.
 
+pub(crate) mod address;
+pub(crate) mod commands;
 pub mod named;
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, RwLock};
+
+use self::named::{TokenHash, TokenIndex, hash_secret};
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::config::NodeOptions;
+use crate::base::id::NodeId;
+use crate::base::sync::{read_lock, write_lock};
+use crate::base::{clock, durable, text_file};
+use crate::services::members::MemberService;
+use crate::services::settings::SettingsService;
+use crate::services::volumes::VolumeService;
+
+/// Creates tokens, and decides what they permit.
+pub(crate) struct TokenService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) secrets: AccessTokens,
+}
+
+/// The tokens that the node accepts.
+pub(crate) struct AccessTokens {
+    pub(crate) read: String,
+    pub(crate) write: String,
+    /// The hashes of `read` and `write`. Comparing hashes reveals no secret through timing.
+    hashes: [TokenHash; 2],
+    /// Rebuilt by the first request after the settings change.
+    named: RwLock<TokenIndex>,
+}
+
+pub(crate) fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|e| io::Error::other(e.to_string()))?;
+    Ok(bytes)
+}
+
+pub(crate) fn now_s() -> i64 {
+    clock::now_ns() / 1_000_000_000
+}
+
+fn generate_token() -> io::Result<String> {
+    let text = data_encoding::BASE32_NOPAD.encode(&random_bytes::<20>()?);
+    Ok(text.to_ascii_lowercase())
+}
+
+impl AccessTokens {
+    /// Loads the tokens, or generates and saves new tokens.
+    pub(crate) fn load_or_create(path: &Path) -> io::Result<Self> {
+        if let Ok(text) = text_file::read(path)
+            && let [read, write] = *text.split_whitespace().collect::<Vec<_>>()
+            && read.len() == 32
+            && write.len() == 32
+        {
+            return Ok(Self::new(read.to_owned(), write.to_owned()));
+        }
+        if path.exists() {
+            tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
+        }
+        let t = Self::new(generate_token()?, generate_token()?);
+        let text = format!("{}\n{}\n", t.read, t.write);
+        durable::replace(path, text.as_bytes(), 0o600)?;
+        Ok(t)
+    }
+
+    fn new(read: String, write: String) -> Self {
+        Self {
+            hashes: [hash_secret(&read), hash_secret(&write)],
+            read,
+            write,
+            named: RwLock::default(),
+        }
+    }
+}
+
+impl TokenService {
+    /// Returns what a token permits now, or `None` if the token is not valid. Does not block. A
+    /// request that takes long asks again before it changes anything.
+    pub(crate) fn authorize(&self, token: &str) -> Option<AccessGrant> {
+        let hash = hash_secret(token);
+        let own = |rights| AccessGrant::unscoped(&self.options.name, rights);
+        let mut grant = match self.secrets.hashes {
+            [read, _] if read == hash => own(AccessRights::Read),
+            [_, write] if write == hash => own(AccessRights::Admin),
+            _ => self.authorize_named(&hash)?,
+        };
+        if self.members.is_read_only {
+            grant.rights = AccessRights::Read;
+            grant.is_node_read_only = true;
+        }
+        Some(grant)
+    }
+
+    fn authorize_named(&self, hash: &TokenHash) -> Option<AccessGrant> {
+        // A former member hears of no further revocation.
+        if !self.members.peers()?.is_member(self.members.id()) {
+            return None;
+        }
+        let mut index = read_lock(&self.secrets.named);
+        if !index.is_current(&self.settings.current()) {
+            drop(index);
+            // The snapshot is taken under the lock, so an older index never replaces a newer one.
+            let mut outdated = write_lock(&self.secrets.named);
+            *outdated = TokenIndex::new(&self.settings.current());
+            drop(outdated);
+            index = read_lock(&self.secrets.named);
+        }
+        let token = index.find(hash, now_s())?;
+        self.is_trusted_creator(token.creator)
+            .then(|| token.grant.clone())
+    }
+
+    /// Whether the tokens that a node created count. A forgotten node may have been stolen.
+    pub(crate) fn is_trusted_creator(&self, node: NodeId) -> bool {
+        self.members
+            .peers()
+            .is_some_and(|p| p.is_member_or_left(node))
+    }
+}

@@ -1,3 +1,263 @@
-//! The volumes of this node.
+//! The volumes of this node, with what the services cache for each.
+//!
+//! Invariant: a volume is opened at most once. No other lock is taken under the lock of the failures.
+//! Threads: any, but opening blocks.
 
+pub(crate) mod attribute_warnings;
+pub(crate) mod commands;
 pub mod git_setup;
+pub(crate) mod large_file_index;
+pub(crate) mod local_paths;
+pub(crate) mod publish;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
+use crate::base::config::NodeOptions;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::MountStatus;
+use crate::model::history::VolumeHistory;
+use crate::services::members::MemberService;
+use crate::services::members::state_keys::SETTINGS_KEY;
+use crate::services::roles::RoleService;
+use crate::services::settings::SettingsService;
+use crate::volume::attribute_scan::AttributeScanner;
+use crate::volume::{Volume, VolumeResult};
+
+/// The longest wait for an arrival, after which the caller checks again.
+const ARRIVAL_WAIT: Duration = Duration::from_millis(100);
+/// How long an unknown volume waits for the settings of the member that announced it.
+pub(crate) const SETTINGS_WAIT: Duration = Duration::from_millis(2500);
+/// Maximum number of volumes per node, so a peer cannot fill the disk with empty volumes.
+pub(crate) const VOLUMES_MAX: usize = 1024;
+
+// Each volume gossips its heads under one key. Membership and tags need keys too.
+const _: () = assert!(
+    VOLUMES_MAX + crate::gossip::limits::KEYS_MAX + 256 <= crate::network::peers::STATE_KEYS_MAX
+);
+
+/// Opens the volumes of this node, and finds them by name.
+pub(crate) struct VolumeService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) wiring: Weak<dyn VolumeWiring>,
+    pub(crate) state: VolumeTable,
+}
+
+/// The open volumes.
+#[derive(Default)]
+pub(crate) struct VolumeTable {
+    volumes: RwLock<BTreeMap<VolumeName, Arc<Volume>>>,
+    /// Held while opening a volume.
+    opening: Mutex<()>,
+    /// Why volumes on disk could not be opened.
+    open_failures: Mutex<BTreeMap<VolumeName, String>>,
+    /// When this node first heard of each volume that it has not opened.
+    announced: Mutex<BTreeMap<VolumeName, Instant>>,
+    /// Signalled when commits or large files have arrived from other nodes.
+    arrivals: Notify,
+    large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<LargeFileIndex>>>,
+    histories: Mutex<BTreeMap<VolumeName, VolumeHistory>>,
+    attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
+}
+
+/// Connects a volume to the services above this one.
+pub(crate) trait VolumeWiring: Send + Sync {
+    /// Opens the volume in `dir`, with its listener and its ways to other nodes. Blocking.
+    fn open(&self, dir: &Path, name: &VolumeName) -> VolumeResult<Arc<Volume>>;
+
+    /// Tells the services of a volume that has entered the table. Blocking.
+    fn announce(&self, name: &VolumeName);
+}
+
+/// The folders on which volumes are mounted.
+pub(crate) trait MountedFolders: Send + Sync {
+    fn list(&self) -> Vec<MountStatus>;
+
+    /// Unmounts every folder. Blocking.
+    fn unmount_all(&self);
+}
+
+impl VolumeService {
+    /// Returns the volumes that could not be opened, each with a message for `cellfs status`.
+    pub(crate) fn open_failures(&self) -> MutexGuard<'_, BTreeMap<VolumeName, String>> {
+        lock(&self.state.open_failures)
+    }
+
+    /// Opens or creates a volume, and remembers a failure.
+    pub(crate) fn open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+        let result = self.try_open(name);
+        let dir = self.dir().join(name.as_str());
+        match &result {
+            Err(failure) if dir.exists() => {
+                let message = format!(
+                    "{}. Repair {}, then run: cellfs restart",
+                    failure.what,
+                    dir.display()
+                );
+                self.open_failures().insert(name.clone(), message)
+            }
+            _ => self.open_failures().remove(name),
+        };
+        result
+    }
+
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.options.state.join("volumes")
+    }
+
+    /// Returns the open volume with the given name.
+    pub(crate) fn get(&self, name: &VolumeName) -> Option<Arc<Volume>> {
+        let v = read_lock(&self.state.volumes);
+        v.get(name).cloned()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Volume>> {
+        let v = read_lock(&self.state.volumes);
+        v.values().cloned().collect()
+    }
+
+    /// Opens a volume, creating the volume if necessary. Blocking.
+    fn try_open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+        let _guard = lock(&self.state.opening);
+        if let Some(v) = self.get(name) {
+            return Ok(v);
+        }
+        self.check_may_open(name)?;
+        if self.all().len() >= VOLUMES_MAX {
+            return Err(CommandError::failed(format!(
+                "this node has reached the limit of {VOLUMES_MAX} volumes"
+            )));
+        }
+        let wiring = self.wiring.upgrade();
+        let wiring = wiring.ok_or_else(|| CommandError::failed("the node is shutting down"))?;
+        let dir = self.dir().join(name.as_str());
+        git_setup::sweep(&dir.join("git")).map_err(CommandError::failed)?;
+        let v = wiring
+            .open(&dir, name)
+            .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
+        if self.members.is_read_only {
+            v.refuse_commits();
+        }
+        let exe = std::env::current_exe().map_err(CommandError::failed)?;
+        if let Err(e) = git_setup::configure(v.repo().path(), &exe) {
+            // A later attempt must not find this thread still writing the journal.
+            v.stop().map_err(CommandError::failed)?;
+            return Err(CommandError::failed(format!(
+                "volume {name} cannot be opened: {e}"
+            )));
+        }
+        write_lock(&self.state.volumes).insert(name.clone(), v.clone());
+        wiring.announce(name);
+        Ok(v)
+    }
+
+    /// Returns a volume's large-file index, opening the index on first use. Blocking.
+    pub(crate) fn large_file_index(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> Result<Arc<LargeFileIndex>, LargeFileIndexError> {
+        let mut all = lock(&self.state.large_file_indexes);
+        if let Some(s) = all.get(volume.name()) {
+            return Ok(s.clone());
+        }
+        let s = Arc::new(LargeFileIndex::open(volume.clone())?);
+        all.insert(volume.name().clone(), s.clone());
+        Ok(s)
+    }
+
+    pub(crate) fn require(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
+        let name = name.unwrap_or_else(|| self.options.volume.clone());
+        if let Some(why) = self.open_failures().get(&name) {
+            return Err(CommandError::failed(why));
+        }
+        self.get(&name).ok_or_else(|| {
+            if !self.roles.hosts_volume(self.members.id(), &name) {
+                return CommandError::failed(format!(
+                    "volume {name} is not on this node; `cellfs volume list` names the nodes that store it"
+                ))
+                .hint(format!("mount it first: cellfs mount DIR --volume {name}"));
+            }
+            CommandError::failed(format!("there is no volume {name} here")).hint("cellfs status")
+        })
+    }
+
+    pub(crate) fn history(&self, v: &Volume) -> VolumeHistory {
+        let mut all = lock(&self.state.histories);
+        all.entry(v.name().clone())
+            .or_insert_with(|| VolumeHistory::new(v.repo().clone()))
+            .clone()
+    }
+
+    /// Wakes the callers of [`Self::check_or_wait`].
+    pub(crate) fn note_arrival(&self) {
+        self.state.arrivals.notify_waiters();
+    }
+
+    /// Waits for new commits or content, or for a moment. `check` runs after the wait is armed, so
+    /// no change is missed; the wait is skipped if `check` returns a value.
+    pub(crate) async fn check_or_wait<T>(
+        &self,
+        check: impl Future<Output = Option<T>>,
+    ) -> Option<T> {
+        let mut arrival = std::pin::pin!(self.state.arrivals.notified());
+        arrival.as_mut().enable();
+        let found = check.await;
+        if found.is_none() {
+            let _checked_again = timeout(ARRIVAL_WAIT, arrival).await;
+        }
+        found
+    }
+
+    /// Returns whether this node is to fetch the commits of a volume that `peer` has announced.
+    pub(crate) fn follows(&self, volume: &VolumeName, peer: NodeId) -> bool {
+        if self.get(volume).is_some() {
+            return true;
+        }
+        // The setting that restricts a new volume may arrive a moment after the volume's heads.
+        let theirs = self
+            .members
+            .peers()
+            .and_then(|it| it.state_value(peer, SETTINGS_KEY));
+        if theirs.is_some_and(|it| it != format!("{:032x}", self.settings.current().digest())) {
+            let mut announced = lock(&self.state.announced);
+            if announced.len() < VOLUMES_MAX
+                && announced
+                    .entry(volume.clone())
+                    .or_insert_with(Instant::now)
+                    .elapsed()
+                    < SETTINGS_WAIT
+            {
+                return false;
+            }
+        }
+        self.roles.hosts_volume(self.members.id(), volume)
+    }
+
+    /// Refuses to create a private volume on a node that is not one of its hosts.
+    fn check_may_open(&self, volume: &VolumeName) -> CommandResult<()> {
+        let is_private = self
+            .roles
+            .volume_hosts(volume)
+            .is_some_and(|hosts| hosts.private);
+        if !is_private
+            || self.roles.hosts_volume(self.members.id(), volume)
+            || self.dir().join(volume.as_str()).exists()
+        {
+            return Ok(());
+        }
+        let names = self.roles.host_names(volume).unwrap_or_default().join(", ");
+        Err(CommandError::refused(format!("volume {volume} is private to these nodes: {names}"))
+            .hint(format!("use one of them, or repeat without --private: cellfs volume create {volume} --nodes LIST")))
+    }
+}

@@ -1,15 +1,17 @@
 //! Describes an HTTP write to the command of `--before-accept`.
 
+use std::sync::Arc;
+
 use super::files::spool;
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
 use crate::interfaces::api::{ApiError, ApiResult, FileChange, ProposedWrite, ReceivedBody};
 use crate::node::NodeInner;
-use crate::node::before_accept::WriteProposal;
+use crate::services::approval::WriteProposal;
 
 impl NodeInner {
     pub(super) async fn approve(
-        &self,
+        self: &Arc<Self>,
         grant: &AccessGrant,
         volume: &VolumeName,
         write: ProposedWrite<'_>,
@@ -46,12 +48,13 @@ impl NodeInner {
                     self.api_volume(volume)?,
                     ReceivedBody::Buffered(bytes.clone()),
                 );
-                let write = move |node: &Self| spool(&*node.large_file_index(&volume)?, body);
+                let write =
+                    move |node: &Arc<Self>| spool(&*node.volumes.large_file_index(&volume)?, body);
                 copy = self.api_blocking(write).await?;
                 (Some(copy.to_path_buf()), Some(bytes.len() as u64))
             }
         };
-        let verdict = self.before_accept(&proposal).await;
+        let verdict = self.approval.before_accept(&proposal).await;
         verdict.map_err(|message| {
             ApiError::forbidden(
                 message,

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use crate::fs::by_path::PathError;
 use crate::interfaces::api::ApiError;
 use crate::model::history::HistoryError;
-use crate::node::large_file_index::LargeFileIndexError;
+use crate::services::volumes::large_file_index::LargeFileIndexError;
 use crate::volume::error::VolumeError;
 
 impl From<PathError> for ApiError {

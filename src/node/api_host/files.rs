@@ -3,7 +3,8 @@
 //! Invariant: a large body is durable in the chunk store before the commit that names it. Threads:
 //! the runtime, with disk access on blocking threads.
 
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,9 +19,9 @@ use crate::base::path::VolumePath;
 use crate::base::precondition::{ConditionVerdict, RequestConditions};
 use crate::control::wire::LocateReport;
 use crate::fs::by_path::{
-    self, EditRequest, NewContent, PathEdit, PathError, PathReader, PathResult, PathVisibility,
+    EditRequest, NewContent, PathEdit, PathError, PathReader, PathResult, PathVisibility,
 };
-use crate::fs::history_tip;
+use crate::fs::{by_path, history_tip};
 use crate::interfaces::api::{
     ApiError, ApiResult, FileAddress, FileChange, PathContents, ReceivedBody, StoredContent,
     WriteReceipt,
@@ -28,9 +29,9 @@ use crate::interfaces::api::{
 use crate::interfaces::http::ContentReader;
 use crate::model::record::model::FileKind;
 use crate::node::NodeInner;
-use crate::node::large_file_index::{LargeFileIndex, head_id};
-use crate::node::objects::SharedObjectBytes;
-use crate::node::replicas::wire::ReplicaClaim;
+use crate::services::levels::wire::ReplicaClaim;
+use crate::services::objects::SharedObjectBytes;
+use crate::services::volumes::large_file_index::{LargeFileIndex, head_id};
 use crate::volume::Volume;
 use crate::volume::inode::InodeContent;
 
@@ -88,11 +89,16 @@ impl NodeInner {
         path: &VolumePath,
         visibility: PathVisibility,
     ) -> PathResult<PathReader> {
-        PathReader::open((volume, self.history(volume)), path, None, visibility)
+        PathReader::open(
+            (volume, self.volumes.history(volume)),
+            path,
+            None,
+            visibility,
+        )
     }
 
     pub(super) async fn read_path(
-        &self,
+        self: &Arc<Self>,
         grant: &AccessGrant,
         address: &FileAddress,
         at: Option<String>,
@@ -108,7 +114,7 @@ impl NodeInner {
         }
         let query = query.clone();
         self.api_blocking(move |node| {
-            let (source, path) = ((&*volume, node.history(&volume)), &key.0.path);
+            let (source, path) = ((&*volume, node.volumes.history(&volume)), &key.0.path);
             let reader = PathReader::open(source, path, at.as_deref(), key.1)?;
             let contents = read_contents(&volume, &reader, path, &query)?;
             if at.is_none() {
@@ -120,7 +126,7 @@ impl NodeInner {
     }
 
     pub(super) async fn check_conditions(
-        &self,
+        self: &Arc<Self>,
         address: &FileAddress,
         conditions: RequestConditions,
     ) -> ApiResult<()> {
@@ -141,17 +147,18 @@ impl NodeInner {
     }
 
     pub(super) async fn change_path(
-        &self,
+        self: &Arc<Self>,
         grant: &AccessGrant,
         address: &FileAddress,
         change: (FileChange, RequestConditions),
         demand: ConsistencyDemand,
     ) -> ApiResult<WriteReceipt> {
         let (grant, address) = (grant.clone(), address.clone());
-        let commit = move |n: &Self| n.commit_change(&grant, address, change, demand.level);
+        let commit = move |n: &Arc<Self>| n.commit_change(&grant, address, change, demand.level);
         let done = self.api_blocking(commit).await?;
         let started = Instant::now();
         let replicas = self
+            .levels
             .confirm(&done.claim, demand.level, started + demand.timeout, None)
             .await;
         // A repeated deletion answers 404 only once the absence has reached the level.
@@ -177,7 +184,7 @@ impl NodeInner {
         self.check_takes_writes()?;
         let creates_volume = path.is_root() && matches!(change, FileChange::MakeDirectory);
         let volume = match self.api_volume(&volume) {
-            Err(_) if creates_volume => self.open_volume(&volume)?,
+            Err(_) if creates_volume => self.volumes.open(&volume)?,
             found => found?,
         };
         let (edit, result_path) = match change {
@@ -225,13 +232,15 @@ impl NodeInner {
             }
             Err(error) => return Err(error.into()),
         };
-        let history = self.history(&volume);
+        let history = self.volumes.history(&volume);
         let snapshot = history.current_snapshot(&history_tip(&view));
         Ok(LocalChange {
             is_created,
             etag: snapshot.find(&result_path)?.map(|entry| entry.tag()),
             version: history.version_of(&snapshot)?,
-            claim: self.claim_for((&volume, &view), counts_content.then_some(&result_path))?,
+            claim: self
+                .levels
+                .claim_for((&volume, &view), counts_content.then_some(&result_path))?,
             missing,
         })
     }
@@ -252,7 +261,7 @@ impl NodeInner {
                 Ok(NewContent::Bytes(std::fs::read(file)?))
             }
             body => {
-                let index = self.large_file_index(volume)?;
+                let index = self.volumes.large_file_index(volume)?;
                 let head = index.add_expecting(spool(&index, body)?, None)?;
                 Ok(NewContent::Large(head_id(&head)))
             }
@@ -260,12 +269,12 @@ impl NodeInner {
     }
 
     pub(super) async fn locate_for_client(
-        &self,
+        self: &Arc<Self>,
         grant: &AccessGrant,
         address: &FileAddress,
     ) -> ApiResult<LocateReport> {
         let volume = self.api_volume(&address.volume)?;
-        let mut report = self.locate(&address.volume, &address.path).await?;
+        let mut report = self.levels.locate(&address.volume, &address.path).await?;
         let (path, visibility) = (address.path.clone(), visibility_of(grant));
         let is_hidden = self.api_blocking(move |node| {
             let reader = node.open_reader(&volume, &path, visibility)?;

@@ -30,7 +30,7 @@ struct HotFile {
 }
 
 #[derive(Debug)]
-pub(in crate::node) struct HotFileCache(Mutex<BytesLru<HotFileKey, HotFile>>);
+pub(crate) struct HotFileCache(Mutex<BytesLru<HotFileKey, HotFile>>);
 
 impl Default for HotFileCache {
     fn default() -> Self {

@@ -19,9 +19,9 @@ use crate::base::path::VolumePath;
 use crate::control::wire::{ObjectQuery, ReplicaReport};
 use crate::interfaces::api::{ApiError, ApiResult, ReceivedBody, StoredContent, WriteReceipt};
 use crate::node::NodeInner;
-use crate::node::objects::SharedObjectBytes;
-use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem};
+use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
+use crate::services::objects::SharedObjectBytes;
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 
@@ -36,13 +36,13 @@ fn not_found(id: Cid, volume: &Volume) -> ApiError {
 impl NodeInner {
     fn catalog_entry(&self, volume: &Volume, id: Cid) -> Option<CatalogEntry> {
         match id {
-            Cid::File(sha256) => self.objects.entry(volume.name(), &sha256),
+            Cid::File(sha256) => self.objects.catalog.entry(volume.name(), &sha256),
             Cid::Git(_) => None,
         }
     }
 
     pub(super) async fn read_object(
-        &self,
+        self: &Arc<Self>,
         grant: &AccessGrant,
         volume: Arc<Volume>,
         id: Cid,
@@ -56,10 +56,9 @@ impl NodeInner {
             return Err(not_found(id, &volume));
         }
         let opened = match id {
-            Cid::File(sha256) => {
-                (self.open_by_sha256(&volume, Sha256(sha256)).await).map(StoredContent::Streamed)
-            }
-            Cid::Git(id) => (self.find_git_object(&volume, id).await).map(|(object, _)| {
+            Cid::File(sha256) => (self.objects.open_by_sha256(&volume, Sha256(sha256)).await)
+                .map(StoredContent::Streamed),
+            Cid::Git(id) => (self.objects.find_git_object(&volume, id).await).map(|(object, _)| {
                 StoredContent::Buffered(Bytes::from_owner(SharedObjectBytes(object.data)))
             }),
         };
@@ -72,13 +71,13 @@ impl NodeInner {
         })
     }
 
-    async fn is_unexported(&self, volume: &Arc<Volume>, id: Cid) -> ApiResult<bool> {
+    async fn is_unexported(self: &Arc<Self>, volume: &Arc<Volume>, id: Cid) -> ApiResult<bool> {
         let volume = volume.clone();
         self.api_blocking(move |node| {
             Ok(match id {
                 // A file that only other nodes know may belong to a commit that has not arrived.
                 Cid::File(sha256) => {
-                    node.object_head(&volume, sha256)?.is_none()
+                    node.objects.object_head(&volume, sha256)?.is_none()
                         || !volume.unexported_files(vec![Sha256(sha256)])?.is_empty()
                 }
                 Cid::Git(id) => {
@@ -103,7 +102,7 @@ impl NodeInner {
                 },
             }
         };
-        let (entries, has_more) = self.objects.list(volume, query);
+        let (entries, has_more) = self.objects.catalog.list(volume, query);
         ListingPage {
             entries: entries.into_iter().map(describe).collect(),
             has_more,
@@ -112,7 +111,7 @@ impl NodeInner {
     }
 
     pub(super) async fn write_object(
-        &self,
+        self: &Arc<Self>,
         volume: Arc<Volume>,
         (body, expected): (ReceivedBody, Option<Cid>),
         demand: ConsistencyDemand,
@@ -121,8 +120,8 @@ impl NodeInner {
             Some(Cid::File(sha256)) => Some(Sha256(sha256)),
             _ => None,
         };
-        let index = self.open_large_file_index(&volume).await?;
-        let store = move |_: &Self| Ok(index.add_expecting(spool(&index, body)?, expected)?);
+        let index = self.objects.open_large_file_index(&volume).await?;
+        let store = move |_: &Arc<Self>| Ok(index.add_expecting(spool(&index, body)?, expected)?);
         let head = self.api_blocking(store).await?;
         let id = Cid::File(head.sha256.0);
         let known = self.catalog_entry(&volume, id);
@@ -155,7 +154,7 @@ impl NodeInner {
                     volume: Some(volume.name().clone()),
                     id,
                 };
-                let found = self.object(query).await;
+                let found = self.objects.object(query).await;
                 found.map_err(|_| not_found(id, &volume))?.length
             }
         };
@@ -180,13 +179,16 @@ impl NodeInner {
         (object, fate): ((Sha256, u64), ObjectFate),
         demand: ConsistencyDemand,
     ) -> ApiResult<ReplicaReport> {
-        let entry = self.record_object(volume, object, fate).await?;
+        let entry = self.objects.record_object(volume, object, fate).await?;
         let claim = ReplicaClaim {
             volume: volume.name().clone(),
             heads: Vec::new(),
             items: vec![ReplicaItem::Object(entry)],
         };
         let deadline = Instant::now() + demand.timeout;
-        Ok(self.confirm(&claim, demand.level, deadline, None).await)
+        Ok(self
+            .levels
+            .confirm(&claim, demand.level, deadline, None)
+            .await)
     }
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::entry::{CursorError, EventCursor, EventLogEntry, LogSummary, MemberChange};
 use super::log::{EventLog, EventLogError};
-use super::members::{MemberSighting, MemberTracker};
+use super::tracker::{MemberSighting, MemberTracker};
 use crate::base::disk_space::DiskSpace;
 use crate::base::id::NodeId;
 

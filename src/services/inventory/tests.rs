@@ -1,17 +1,17 @@
 //! Tests of the kinds of content, of the choice of takers, and of the search for copies.
 
-use super::handover::rules::{
-    HandoverCandidate, HandoverGoal, HandoverObstacle, HandoverStep, HandoverWait, PassEnd,
-    WaitVerdict, next_step,
-};
 use super::kinds::CopyHolding::{Cached, Incomplete, Retained};
 use super::kinds::{ContentKind, SnapshotJudge, classify};
-use super::search::{ContentSafety, CopySearch};
 use crate::base::id::NodeId;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::stamp::{Hlc, Stamp};
 use crate::model::evidence::{ContentEvidence, SnapshotSpan};
 use crate::model::lifetime::{CatalogChange, ContentFacts, RetentionJudge, VersionLifetime};
+use crate::services::handover::rules::{
+    HandoverCandidate, HandoverGoal, HandoverObstacle, HandoverStep, HandoverWait, PassEnd,
+    WaitVerdict, next_step,
+};
+use crate::services::handover::search::{ContentSafety, CopySearch};
 
 const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 20_000 * DAY_MS + 1000;

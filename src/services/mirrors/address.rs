@@ -102,13 +102,13 @@ impl MirrorAddress {
     }
 
     /// Returns the HTTP header that carries the credentials.
-    pub(super) fn authorization(&self) -> Option<String> {
+    pub(crate) fn authorization(&self) -> Option<String> {
         let encoded = BASE64.encode(self.credentials.as_ref()?.as_bytes());
         Some(format!("Authorization: Basic {encoded}"))
     }
 
     /// Removes the credentials from a server's message, in case the server repeats them.
-    pub(super) fn redact(&self, message: &str) -> String {
+    pub(crate) fn redact(&self, message: &str) -> String {
         let Some(credentials) = &self.credentials else {
             return message.to_owned();
         };

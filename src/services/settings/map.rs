@@ -1,7 +1,7 @@
 //! The settings of a cell: a replicated map from keys to bytes, without I/O.
 //!
 //! Each key has one signed entry. Of two entries the higher version wins, so nodes that have seen
-//! the same entries agree. `src/node/settings.rs` stores the map and sends it to the members.
+//! the same entries agree. `src/services/settings.rs` stores the map and sends it to the members.
 //!
 //! Invariants: a change gets a higher version than the entry that it replaces, whatever the clock
 //! says. A deletion is an entry too and is never dropped, so a stale node cannot revive a value.

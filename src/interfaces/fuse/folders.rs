@@ -1,0 +1,130 @@
+//! The table of the folders that a node has mounted. Threads: any that may block.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use super::{FuseMount, MountError};
+use crate::base::mount_options::MountOptions;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::MountStatus;
+use crate::services::volumes::MountedFolders;
+use crate::volume::Volume;
+
+impl From<MountError> for CommandError {
+    fn from(e: MountError) -> Self {
+        let f = Self::failed(&e);
+        match e {
+            MountError::NoFuse(_) => f.hint("load the module: modprobe fuse"),
+            MountError::Refused { .. } => {
+                f.hint("ordinary users need fusermount3: apt-get install fuse3")
+            }
+        }
+    }
+}
+
+/// The mounted folders.
+#[derive(Debug, Default)]
+pub(crate) struct FolderTable {
+    pub(crate) mounts: Mutex<Vec<FuseMount>>,
+    last_mount: AtomicU64,
+}
+
+impl FolderTable {
+    /// Mounts the volume that `open` returns, and waits until the mount responds.
+    pub(crate) fn mount(
+        &self,
+        dir: &Path,
+        mut options: MountOptions,
+        is_node_read_only: bool,
+        open: impl FnOnce() -> CommandResult<Arc<Volume>>,
+    ) -> CommandResult<()> {
+        options.read_only |= is_node_read_only;
+        // A mount's threads outlive `umount` for a moment, and `umount -l` while files are open.
+        self.retain_mounts(|m| m.is_alive() && (m.dir() != dir || m.is_attached()));
+        {
+            let mounts = lock(&self.mounts);
+            if mounts.iter().any(|m| m.dir() == dir) {
+                return Err(
+                    CommandError::failed(format!("{} is mounted already", dir.display()))
+                        .hint(format!("cellfs umount {}", dir.display())),
+                );
+            }
+        }
+        let v: Arc<Volume> = open()?;
+        let id = self.next_mount_number();
+        let m = FuseMount::new(v, dir, id, options, is_node_read_only)?;
+        std::fs::metadata(dir)
+            .map_err(|e| CommandError::failed(format!("{} does not answer: {e}", dir.display())))?;
+        let mut mounts = lock(&self.mounts);
+        mounts.push(m);
+        Ok(())
+    }
+
+    /// Unmounts a folder and commits pending writes. Blocking.
+    pub(crate) fn unmount(&self, dir: &Path) -> CommandResult<()> {
+        let found = {
+            let mut mounts = lock(&self.mounts);
+            let at = mounts.iter().position(|m| m.dir() == dir);
+            at.map(|i| mounts.remove(i))
+        };
+        let m = found.ok_or_else(|| {
+            CommandError::failed(format!("{} is not mounted by this node", dir.display()))
+                .hint("cellfs status")
+        })?;
+        let v = m.volume().clone();
+        m.unmount()
+            .map_err(|e| CommandError::failed(format!("{}: {e}", dir.display())))?;
+        v.flush_all().map_err(|e| {
+            CommandError::failed(format!(
+                "cannot commit pending writes; they remain in the journal: {e}"
+            ))
+        })
+    }
+
+    /// Removes mounts that were unmounted externally.
+    pub(crate) fn prune_dead_mounts(&self) {
+        self.retain_mounts(FuseMount::is_alive);
+    }
+
+    fn retain_mounts(&self, keep: impl Fn(&FuseMount) -> bool) {
+        let mut mounts = lock(&self.mounts);
+        let (alive, ended): (Vec<_>, Vec<_>) = mounts.drain(..).partition(keep);
+        *mounts = alive;
+        drop(mounts);
+        for m in ended {
+            if let Err(e) = m.unmount() {
+                tracing::debug!(error = %e, "cannot clean up a dead mount");
+            }
+        }
+    }
+
+    pub(crate) fn next_mount_number(&self) -> u64 {
+        self.last_mount.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+impl MountedFolders for FolderTable {
+    fn list(&self) -> Vec<MountStatus> {
+        let describe = |mount: &FuseMount| MountStatus {
+            dir: mount.dir().to_owned(),
+            volume: mount.volume().name().to_string(),
+            read_only: mount.is_read_only(),
+        };
+        lock(&self.mounts).iter().map(describe).collect()
+    }
+
+    fn unmount_all(&self) {
+        let all = {
+            let mut mounts = lock(&self.mounts);
+            std::mem::take(&mut *mounts)
+        };
+        for m in all {
+            let dir = m.dir().to_owned();
+            if let Err(e) = m.unmount() {
+                tracing::warn!(dir = %dir.display(), error = %e, "cannot unmount");
+            }
+        }
+    }
+}

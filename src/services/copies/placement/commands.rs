@@ -1,0 +1,268 @@
+//! Handlers for `cellfs replicas`, `layout`, `drain` and `slot`.
+
+use std::sync::Arc;
+
+use super::PlacementService;
+use super::facts::{CellSnapshot, MemberSnapshot, SettingChanges};
+use crate::base::cid::Cid;
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::{NodeId, Oid};
+use crate::base::path::VolumePath;
+use crate::base::readable::format_count;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    LayoutChange, LayoutReport, ObjectQuery, PathRequest, PlannedNode, SlotReport,
+};
+use crate::fs::history_tip;
+use crate::model::record::model::FileKind;
+use crate::network::peers::limit_silence;
+use crate::services::blocking::Blocking;
+use crate::services::copies::rules::NodeCondition;
+use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::services::members::find_member;
+use crate::services::roles::{COPIES_SETTING, HEAL_AFTER_SETTING, NodeFacts, node_setting};
+use crate::volume::Volume;
+
+/// Translates a change into settings.
+fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) -> SettingChanges {
+    let mut settings = SettingChanges::new();
+    if change.reset {
+        settings.extend(["weight", "zone"].map(|field| (node_setting(field, node), None)));
+    }
+    if let Some(is_draining) = change.draining {
+        settings.insert(
+            node_setting("draining", node),
+            drain_mark.filter(|_| is_draining),
+        );
+    }
+    let values = [
+        (
+            COPIES_SETTING.to_owned(),
+            change.copies.map(|it| it.to_string()),
+        ),
+        (
+            HEAL_AFTER_SETTING.to_owned(),
+            change.heal_after.map(|it| it.to_string()),
+        ),
+        (
+            node_setting("weight", node),
+            change.weight.map(|it| it.to_string()),
+        ),
+        (node_setting("zone", node), change.zone.clone()),
+    ];
+    settings.extend(values.into_iter().filter(|(_, value)| value.is_some()));
+    settings
+}
+
+/// Adds nodes that have not joined yet. Their real ids will give other slots, but the same amounts.
+fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
+    let mut nodes = cell.layout.nodes().to_vec();
+    // Several nodes that are all on one machine are a trial, which the new node will join there.
+    let is_trial = nodes.len() > 1 && nodes.iter().all(|it| it.machine == nodes[0].machine);
+    for (number, node) in (1..).zip(planned) {
+        let name = format!("(new {number})");
+        nodes.push(LayoutNode {
+            id: NodeId(blake3::hash(name.as_bytes()).into()),
+            role: StorageRole::Share,
+            weight: node.weight,
+            zone: node.zone.clone(),
+            machine: if is_trial {
+                nodes[0].machine.clone()
+            } else {
+                name.clone()
+            },
+            tags: Vec::new(),
+            is_draining: false,
+        });
+        cell.conditions.push(NodeCondition {
+            is_connected: true,
+            ..NodeCondition::default()
+        });
+        cell.members.push(MemberSnapshot {
+            name,
+            facts: Some(NodeFacts::of_planned_node()),
+            keeps: String::new(),
+            is_read_only: false,
+            absent_s: None,
+            claims: Some(Arc::default()),
+        });
+    }
+    if !planned.is_empty() {
+        cell.layout = Arc::new(CellLayout::new(nodes));
+    }
+}
+
+impl PlacementService {
+    /// Reads the members' latest claims without waiting for gossip.
+    pub(crate) async fn refresh_claims(self: &Arc<Self>) {
+        if self.passes.is_active() {
+            let both =
+                futures::future::join(self.read_member_claims(true), self.passes.await_pass());
+            let _stale_otherwise = limit_silence(timeouts::PROMPT_ANSWER, both).await;
+        }
+    }
+
+    /// Starts or ends a drain of this node. Refuses a drain if too few nodes would remain.
+    pub(crate) async fn set_own_drain(self: &Arc<Self>, is_draining: bool) -> CommandResult<()> {
+        let change = LayoutChange {
+            draining: Some(is_draining),
+            ..LayoutChange::default()
+        };
+        self.change_layout(change, false).await.map(drop)
+    }
+
+    pub(crate) async fn change_layout(
+        self: &Arc<Self>,
+        change: LayoutChange,
+        is_plan: bool,
+    ) -> CommandResult<LayoutReport> {
+        let peers = self.members.require_peers()?;
+        let subject = change
+            .node
+            .as_ref()
+            .map_or_else(|| Ok(self.members.id()), |name| find_member(peers, name))?;
+        let name = self.members.name_of(subject);
+        if !peers.is_member(subject) {
+            return Err(
+                CommandError::failed(format!("{name} is not a member of the cell"))
+                    .hint("cellfs members"),
+            );
+        }
+        let is_about_node =
+            change.weight.is_some() || change.zone.is_some() || change.draining == Some(true);
+        if is_about_node && !peers.may_write(subject) {
+            return Err(CommandError::failed(format!(
+                "{name} is a read-only member, which has no share"
+            ))
+            .hint("cellfs layout"));
+        }
+        if is_about_node && self.roles.predates_layouts(subject) {
+            return Err(
+                CommandError::failed(format!("{name} runs a release without layouts"))
+                    .hint("upgrade it, then run on it: cellfs restart"),
+            );
+        }
+        self.refresh_claims().await;
+        let (settings, mut unreached) = (
+            settings_of(&change, subject, self.roles.drain_mark(subject)),
+            Vec::new(),
+        );
+        if !is_plan && !settings.is_empty() {
+            self.members.refuse_if_read_only()?;
+            if change.draining == Some(true) {
+                let settings = settings.clone();
+                self.blocking(move |this| this.check_drain(&settings, subject))
+                    .await?;
+            }
+            for (key, value) in &settings {
+                unreached = self
+                    .settings
+                    .set(key, value.clone().map(String::into_bytes))
+                    .await?;
+            }
+            if change
+                .copies
+                .is_some_and(|number| number != CopyNumber::All)
+            {
+                self.passes.activate();
+            }
+            self.refresh_claims().await;
+        }
+        self.blocking(move |this| {
+            let mut cell = this.cell_snapshot_after(&settings)?;
+            add_planned_nodes(&mut cell, if is_plan { &change.add } else { &[] });
+            let tally = this.tally_content(&cell).map_err(CommandError::failed)?;
+            let mut status = cell.summarize(&tally);
+            if !is_plan {
+                this.describe_progress(&mut status, &tally.nodes[cell.own]);
+            }
+            Ok(LayoutReport {
+                status,
+                heal_after: cell.heal_after_s,
+                nodes: cell.list_nodes(&tally),
+                subject: subject.to_string(),
+                plan: is_plan.then(|| cell.estimate(&tally)),
+                unreached: unreached.into_iter().map(|it| it.name).collect(),
+            })
+        })
+        .await
+    }
+
+    /// Refuses a drain that could not finish. Blocking.
+    fn check_drain(&self, settings: &SettingChanges, node: NodeId) -> CommandResult<()> {
+        let cell = self.cell_snapshot_after(settings)?;
+        let after = self.tally_content(&cell).map_err(CommandError::failed)?;
+        let mut loads = cell.layout.nodes().iter().zip(&after.nodes);
+        let holds_copies = loads.any(|(it, load)| it.id == node && load.held.files > 0);
+        let files = match (after.current.unplaceable.files, after.old.unplaceable.files) {
+            (0, 0) => None,
+            (0, count) => Some(format_count(count, "old version", "old versions")),
+            (count, _) => Some(format_count(count, "file", "files")),
+        };
+        if let Some(files) = files.filter(|_| holds_copies) {
+            let name = self.members.name_of(node);
+            return Err(CommandError::failed(format!(
+                "without {name}, too few nodes remain for the copies of {files}"
+            ))
+            .hint("add a node first, or lower the number with `cellfs replicas N`"));
+        }
+        Ok(())
+    }
+
+    /// Returns the manifest head of the large file at a path. Blocking.
+    pub(crate) fn large_file_at(&self, volume: &Volume, path: &VolumePath) -> Option<Oid> {
+        let view = volume.view();
+        let snapshot = self
+            .volumes
+            .history(volume)
+            .current_snapshot(&history_tip(&view));
+        let entry = snapshot.find(path).ok()??;
+        (entry.kind == FileKind::Large).then_some(entry.blob)
+    }
+
+    pub(crate) fn slot_of_path(&self, request: &PathRequest) -> CommandResult<SlotReport> {
+        let volume = self.volumes.require(request.volume.clone())?;
+        volume.flush_held().map_err(CommandError::failed)?;
+        let head = self.large_file_at(&volume, &request.path);
+        self.keep
+            .scan_with_items(&volume, true)
+            .map_err(CommandError::failed)?;
+        let item = head
+            .map(|head| self.keep.item_by_head(&volume, &head))
+            .transpose();
+        let item = item
+            .map_err(CommandError::failed)?
+            .flatten()
+            .ok_or_else(|| {
+                CommandError::failed(format!("there is no large file at /{}", request.path))
+                    .hint("small files are on every node; `cellfs where DIR` lists the large ones")
+            })?;
+        self.slot_report(&volume, &item)
+    }
+
+    pub(crate) fn slot_of_id(&self, query: &ObjectQuery) -> CommandResult<SlotReport> {
+        let volume = self.volumes.require(query.volume.clone())?;
+        let Cid::File(sha256) = query.id else {
+            return Err(CommandError::failed(
+                "a git object has no slot: it is on every node of its volume",
+            ));
+        };
+        self.keep
+            .scan_with_items(&volume, true)
+            .map_err(CommandError::failed)?;
+        let item = self
+            .keep
+            .item_by_sha256(&volume, sha256)
+            .map_err(CommandError::failed)?;
+        let item = item.ok_or_else(|| {
+            CommandError::failed(format!(
+                "volume {} has no object or current large file {}",
+                volume.name(),
+                query.id
+            ))
+            .hint("cellfs object list")
+        })?;
+        self.slot_report(&volume, &item)
+    }
+}

@@ -1,0 +1,262 @@
+//! Builds the layout from the cell's settings, and the nodes' conditions from gossip.
+//!
+//! The settings are plain text, with one key for each value: concurrent changes of different values
+//! all take effect.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::PlacementService;
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::{MemberInfo, MemberState};
+use crate::services::copies::keep::contents::StoredItem;
+use crate::services::copies::pass_trigger::ROOM_KEY;
+use crate::services::copies::rules::NodeCondition;
+use crate::services::copies::rules::claims::{
+    ClaimLog, ClaimMap, ContentKey, CopyClaim, KeepStance, MemberClaims,
+};
+use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::services::roles::{
+    COPIES_SETTING, FACTS_KEY, HEAL_AFTER_SETTING, NodeFacts, machine_fingerprint, node_setting,
+    tags,
+};
+use crate::volume::Volume;
+
+/// The default of `heal-after`, in seconds.
+const HEAL_AFTER_S: u64 = 1800;
+
+/// New values of settings. `None` deletes a key.
+pub(crate) type SettingChanges = BTreeMap<String, Option<String>>;
+
+/// What this node knows of one node of the layout.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberSnapshot {
+    pub(crate) name: String,
+    /// `None` for a release without layouts, and for a member that has not been heard yet.
+    pub(crate) facts: Option<NodeFacts>,
+    /// The gossiped `--keep`.
+    pub(crate) keeps: String,
+    pub(crate) is_read_only: bool,
+    pub(crate) absent_s: Option<u64>,
+    pub(crate) claims: Option<Arc<ClaimMap>>,
+}
+
+/// The layout with the state of its nodes at one moment. The lists have the order of the layout.
+#[derive(Clone, Debug)]
+pub(crate) struct CellSnapshot {
+    pub(crate) layout: Arc<CellLayout>,
+    pub(crate) members: Vec<MemberSnapshot>,
+    pub(crate) conditions: Vec<NodeCondition>,
+    /// The position of this node.
+    pub(crate) own: usize,
+    pub(crate) number: CopyNumber,
+    pub(crate) heal_after_s: u64,
+}
+
+/// A snapshot applied to one volume.
+#[derive(Debug)]
+pub(crate) struct VolumePlacement<'a> {
+    pub(crate) cell: &'a CellSnapshot,
+    pub(crate) conditions: Vec<NodeCondition>,
+    volume_hash: [u8; 32],
+}
+
+impl VolumePlacement<'_> {
+    pub(crate) fn key_of(&self, item: &StoredItem) -> ContentKey {
+        ContentKey::new(&self.volume_hash, &item.sha256)
+    }
+
+    /// Returns each node's published claim.
+    pub(crate) fn claims_of(&self, item: &StoredItem) -> Vec<CopyClaim> {
+        let key = self.key_of(item);
+        let claim = |member: &MemberSnapshot| member.claims.as_ref()?.get(&key).copied();
+        self.cell
+            .members
+            .iter()
+            .map(|it| claim(it).unwrap_or_default())
+            .collect()
+    }
+
+    /// Returns the ids of the owners, or `None` for content without a number of copies.
+    pub(crate) fn owners_of(&self, item: &StoredItem) -> Option<Vec<NodeId>> {
+        let layout = &self.cell.layout;
+        let owners = layout.owners(&item.placed()?, &self.conditions, &self.claims_of(item));
+        Some(owners.into_iter().map(|at| layout.nodes()[at].id).collect())
+    }
+}
+
+impl PlacementService {
+    /// Gossips this node's facts.
+    pub(crate) fn gossip_own_facts(&self) -> CommandResult<()> {
+        let (peers, share) = (self.members.require_peers()?, &self.options.share);
+        let disk = self.members.measure_disk().map_or(0, |(_, total)| total);
+        // Some file systems report a size that varies with their use, which must not move data.
+        let earlier = self.roles.facts_of(self.members.id());
+        let steady = earlier
+            .map(|it| it.weight)
+            .filter(|it| it.abs_diff(disk) < disk / 10);
+        let facts = NodeFacts {
+            keep: self.options.keep.to_string(),
+            weight: share.weight.or(steady).unwrap_or(disk),
+            zone: share.zone.clone(),
+            machine: machine_fingerprint().to_owned(),
+            tags: self.roles.tags.own().into_iter().collect(),
+            rate: share.rebalance_rate,
+        };
+        let text = serde_json::to_string(&facts).map_err(CommandError::bug)?;
+        if peers.own_state(FACTS_KEY).as_ref() != Some(&text) {
+            peers.set_state(FACTS_KEY, &text)?;
+            self.passes.request_pass();
+        }
+        Ok(())
+    }
+
+    /// Returns the current layout with the state of its nodes.
+    pub(crate) fn cell_snapshot(&self) -> CommandResult<CellSnapshot> {
+        self.cell_snapshot_after(&SettingChanges::new())
+    }
+
+    /// Returns the layout that some changes of the settings would give.
+    pub(crate) fn cell_snapshot_after(
+        &self,
+        changes: &SettingChanges,
+    ) -> CommandResult<CellSnapshot> {
+        let setting = |key: &str| {
+            changes
+                .get(key)
+                .cloned()
+                .unwrap_or_else(|| self.roles.setting_text(key))
+        };
+        let heal_after_s = setting(HEAL_AFTER_SETTING)
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(HEAL_AFTER_S);
+        let (mut nodes, mut members, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
+        for info in self.members.current() {
+            let (member, is_full) = self.observe_member(&info)?;
+            let own_setting = |field| setting(&node_setting(field, info.node));
+            let facts = member.facts.clone().unwrap_or_default();
+            nodes.push(LayoutNode {
+                id: info.node,
+                role: match facts.keep.as_str() {
+                    "share" => StorageRole::Share,
+                    "all" => StorageRole::All,
+                    "tagged" => StorageRole::Tagged,
+                    _ => StorageRole::Voluntary,
+                },
+                weight: own_setting("weight")
+                    .and_then(|it| it.parse().ok())
+                    .unwrap_or(facts.weight),
+                zone: own_setting("zone").or(facts.zone),
+                machine: Some(facts.machine)
+                    .filter(|it| !it.is_empty())
+                    .unwrap_or_else(|| info.node.short()),
+                tags: facts.tags,
+                is_draining: own_setting("draining") == Some(info.since_ms.to_string()),
+            });
+            conditions.push(NodeCondition {
+                is_connected: info.connected || info.state == MemberState::Us,
+                is_lost: member
+                    .absent_s
+                    .is_some_and(|seconds| seconds >= heal_after_s),
+                // Without its claims, a full node would seem to own nothing.
+                is_full: is_full && member.claims.is_some(),
+                is_excluded: info.read_only,
+            });
+            members.push(member);
+        }
+        let own = nodes.iter().position(|node| node.id == self.members.id());
+        let own =
+            own.ok_or_else(|| CommandError::failed("this node is not a member of the cell"))?;
+        let mut cached = lock(&self.state.layout);
+        let layout = match cached.nodes() == nodes {
+            true => cached.clone(),
+            false => Arc::new(CellLayout::new(nodes)),
+        };
+        if changes.is_empty() {
+            *cached = layout.clone();
+        }
+        let number = setting(COPIES_SETTING)
+            .and_then(|it| it.parse().ok())
+            .unwrap_or_default();
+        Ok(CellSnapshot {
+            layout,
+            members,
+            conditions,
+            own,
+            number,
+            heal_after_s,
+        })
+    }
+
+    /// Returns the state of a member, and whether it is under its disk reserve.
+    fn observe_member(&self, info: &MemberInfo) -> CommandResult<(MemberSnapshot, bool)> {
+        let (peers, state, is_us) = (
+            self.members.require_peers()?,
+            &self.state,
+            info.node == self.members.id(),
+        );
+        let gossiped = |key| match is_us {
+            true => peers.own_state(key),
+            false => peers.state_value(info.node, key),
+        };
+        let now_ms = u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let is_present = info.state != MemberState::Unreachable;
+        // Only a running placement looks often enough to see every return.
+        let absent_ms = match self.passes.is_active() {
+            true => lock(&state.absences).observe(info.node, is_present, now_ms),
+            false => (!is_present).then_some(0),
+        };
+        let claims = match is_us {
+            true => lock(&state.own_claims).as_ref().map(ClaimLog::current),
+            false => lock(&state.member_claims)
+                .get(&info.node)
+                .and_then(MemberClaims::current),
+        };
+        let member = MemberSnapshot {
+            name: info.name.clone(),
+            facts: self.roles.facts_of(info.node),
+            keeps: gossiped(tags::KEY_KEEPS).unwrap_or_default(),
+            is_read_only: info.read_only,
+            absent_s: absent_ms.map(|ms| ms / 1000),
+            claims,
+        };
+        Ok((member, gossiped(ROOM_KEY).as_deref() == Some("full")))
+    }
+
+    /// Applies a snapshot to a volume, which only some nodes may host.
+    pub(crate) fn volume_placement<'a>(
+        &self,
+        cell: &'a CellSnapshot,
+        volume: &VolumeName,
+    ) -> VolumePlacement<'a> {
+        let mut conditions = cell.conditions.clone();
+        if let Some(hosts) = self.roles.volume_hosts(volume) {
+            for (condition, node) in conditions.iter_mut().zip(cell.layout.nodes()) {
+                condition.is_excluded |= !hosts.includes(node.id, &node.tags);
+            }
+        }
+        let volume_hash = blake3::hash(volume.as_str().as_bytes()).into();
+        VolumePlacement {
+            cell,
+            conditions,
+            volume_hash,
+        }
+    }
+
+    /// Returns whether this node is to keep an item, or `None` if the item has no number.
+    pub(crate) fn owns_item(&self, volume: &Volume, item: Option<&StoredItem>) -> Option<bool> {
+        let item = item.filter(|item| item.copies.is_some())?;
+        if item.stance != KeepStance::Neutral {
+            return Some(item.stance == KeepStance::Keeps);
+        }
+        let cell = self.cell_snapshot().ok()?;
+        Some(
+            self.volume_placement(&cell, volume.name())
+                .owners_of(item)?
+                .contains(&self.members.id()),
+        )
+    }
+}

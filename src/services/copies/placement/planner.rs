@@ -1,0 +1,182 @@
+//! Turns the action for each item of a volume into claims, downloads and drops.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::facts::VolumePlacement;
+use super::moves::{DownloadQueue, MissingCopy, SurplusCopy};
+use crate::base::id::Oid;
+use crate::services::copies::keep::contents::{ItemKind, StoredItem};
+use crate::services::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
+use crate::services::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::services::copies::rules::tally::PlacementTally;
+use crate::volume::Volume;
+
+/// The most drops, and downloads of each urgency, that a pass queues. Later passes queue the rest.
+const QUEUED_MAX: usize = 16_384;
+/// New content has this long to reach its number of copies before the health check minds.
+const SPREAD_TIME_MS: u64 = 60_000;
+
+/// What a pass has decided.
+#[derive(Default)]
+pub(super) struct PassOutcome {
+    pub(super) tally: PlacementTally,
+    pub(super) claims: ClaimMap,
+    pub(super) missing: Vec<MissingCopy>,
+    /// The entries of `missing` with no copy, one copy and more copies, and the old versions.
+    pub(super) missing_counts: [usize; 4],
+    pub(super) surplus: Vec<SurplusCopy>,
+    pub(super) overdue: u64,
+    pub(super) declined_bytes: u64,
+}
+
+/// Orders the versions of a file. The current version comes first and goes last, because the
+/// others use the chunks in its container.
+#[derive(Default)]
+pub(super) struct SlotOrder {
+    /// The slots with a current file that has yet to arrive.
+    arriving: HashSet<u16>,
+    /// The slots with an old version that waits for its owners.
+    leaving: HashSet<u16>,
+    /// The surplus copies, each with its slot if it is a current file.
+    surplus: Vec<(Option<u16>, SurplusCopy)>,
+}
+
+/// The part of a pass that covers one volume.
+pub(super) struct VolumePlanner<'a> {
+    pub(super) volume: &'a Arc<Volume>,
+    pub(super) placement: &'a VolumePlacement<'a>,
+    pub(super) pass: PlacementPass<'a>,
+    pub(super) downloads: &'a DownloadQueue,
+    pub(super) damaged: &'a HashSet<Oid>,
+    pub(super) now_ms: u64,
+    /// When the owners last changed. Later content is new.
+    pub(super) reshuffled_ms: u64,
+    pub(super) outcome: &'a mut PassOutcome,
+    pub(super) slots: SlotOrder,
+    /// Content that is not to be here, and is marked neither as retained nor as cached.
+    pub(super) unmarked: Vec<Oid>,
+}
+
+impl VolumePlanner<'_> {
+    pub(super) fn plan(&mut self, item: &StoredItem) {
+        let Some(content) = item.placed() else {
+            return;
+        };
+        let (key, mut claims) = (self.placement.key_of(item), self.placement.claims_of(item));
+        let (own, is_old) = (self.pass.own, item.kind == ItemKind::OldVersion);
+        let local = match item.head {
+            Some(head) if self.damaged.contains(&head) => LocalCopy::Damaged,
+            Some(head) if self.volume.is_retained(&head) => LocalCopy::Complete,
+            _ if self.downloads.is_running(key) => LocalCopy::Arriving,
+            _ => LocalCopy::Absent,
+        };
+        claims[own] = CopyClaim {
+            is_held: local == LocalCopy::Complete,
+            stance: item.stance,
+        };
+        // Nobody may ever have kept an old version, so the lack of any copy is no fault.
+        if is_old && local == LocalCopy::Absent && !claims.iter().any(|it| it.is_held) {
+            let owners = (self.pass.layout).owners(&content, self.pass.conditions, &claims);
+            if !owners.contains(&own) {
+                self.note_unmarked(item);
+            }
+            return;
+        }
+        let (action, owners) = self.pass.plan(&content, local, &mut claims);
+        let tally = &mut self.outcome.tally;
+        let copies = tally.add(&content, is_old, &owners, self.pass.conditions, &claims);
+        if claims[own] != CopyClaim::default() {
+            self.outcome.claims.insert(key, claims[own]);
+        }
+        let is_overdue = !is_old
+            && copies < content.copies.into()
+            && item.written_ms.abs_diff(self.now_ms) > SPREAD_TIME_MS;
+        self.outcome.overdue += u64::from(is_overdue);
+        match (action, item.head) {
+            (PlacementAction::Fetch, _) => self.queue_download(item, copies),
+            (PlacementAction::Drop { promises, peers }, Some(head))
+                if self.outcome.surplus.len() + self.slots.surplus.len() < QUEUED_MAX =>
+            {
+                let is_file = item.kind == ItemKind::File;
+                let copy = SurplusCopy {
+                    volume: self.volume.clone(),
+                    head,
+                    promises,
+                    peers,
+                    // The writer of a new file is likely to use the file again.
+                    stays_cached: is_file && self.is_new(item),
+                };
+                self.slots
+                    .surplus
+                    .push((is_file.then_some(item.slot), copy));
+            }
+            (PlacementAction::AwaitOwners, _)
+                if is_old && owners.len() >= content.copies.into() =>
+            {
+                self.slots.leaving.insert(item.slot);
+            }
+            (PlacementAction::Ignore, _) if local == LocalCopy::Absent => self.note_unmarked(item),
+            _ => {}
+        }
+    }
+
+    /// Returns the room that is left, and the unmarked content.
+    pub(super) fn finish(self) -> (u64, Vec<Oid>) {
+        let SlotOrder {
+            leaving, surplus, ..
+        } = self.slots;
+        let ready = surplus
+            .into_iter()
+            .filter(|(slot, _)| slot.is_none_or(|it| !leaving.contains(&it)));
+        self.outcome.surplus.extend(ready.map(|(_, copy)| copy));
+        let declined = &mut self.outcome.declined_bytes;
+        *declined = declined.saturating_add(self.pass.declined_bytes);
+        (self.pass.room, self.unmarked)
+    }
+
+    fn is_new(&self, item: &StoredItem) -> bool {
+        item.kind != ItemKind::OldVersion && item.written_ms >= self.reshuffled_ms
+    }
+
+    fn is_cached(&self, item: &StoredItem) -> bool {
+        item.head
+            .is_some_and(|head| self.volume.is_cached_only(&head))
+    }
+
+    fn note_unmarked(&mut self, item: &StoredItem) {
+        if !self.is_cached(item) {
+            self.unmarked.extend(item.head);
+        }
+    }
+
+    /// `copies` is the number of copies on connected nodes.
+    fn queue_download(&mut self, item: &StoredItem, copies: usize) {
+        let (key, is_new) = (self.placement.key_of(item), self.is_new(item));
+        let (urgency, may_start) = match item.kind {
+            ItemKind::File => {
+                self.slots
+                    .arriving
+                    .extend((copies > 0).then_some(item.slot));
+                // The scan downloads the files that this node keeps by its own rules.
+                if item.stance == KeepStance::Keeps && !self.is_cached(item) {
+                    return;
+                }
+                (copies.min(2), true)
+            }
+            ItemKind::Object => (copies.min(2), true),
+            ItemKind::OldVersion => (3, copies > 0 && !self.slots.arriving.contains(&item.slot)),
+        };
+        let count = &mut self.outcome.missing_counts[urgency];
+        if may_start && *count < QUEUED_MAX || is_new || self.downloads.is_running(key) {
+            *count += 1;
+            self.outcome.missing.push(MissingCopy {
+                volume: self.volume.clone(),
+                key,
+                item: item.clone(),
+                copies,
+                is_new,
+            });
+        }
+    }
+}

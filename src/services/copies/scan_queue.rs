@@ -1,0 +1,38 @@
+//! The volumes whose large files wait for a scan. Threads: any.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard};
+
+use tokio::sync::Notify;
+
+use crate::base::id::VolumeName;
+use crate::base::sync::lock;
+
+/// The volumes waiting for a scan.
+#[derive(Debug, Default)]
+pub(crate) struct ScanQueue {
+    volumes: Mutex<BTreeSet<VolumeName>>,
+    pub(super) requested: Notify,
+    /// Held for the duration of a scan.
+    pub(super) scan_lock: Mutex<()>,
+}
+
+impl ScanQueue {
+    /// Requests a scan after a volume's view has changed.
+    pub(crate) fn request(&self, volume: &VolumeName) {
+        let mut all = lock(&self.volumes);
+        all.insert(volume.clone());
+        drop(all);
+        self.requested.notify_one();
+    }
+
+    /// Keeps scans from running while the guard lives.
+    pub(crate) fn exclude_scans(&self) -> MutexGuard<'_, ()> {
+        lock(&self.scan_lock)
+    }
+
+    pub(super) fn next(&self) -> Option<VolumeName> {
+        let mut all = lock(&self.volumes);
+        all.pop_first()
+    }
+}

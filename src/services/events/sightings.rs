@@ -1,0 +1,67 @@
+//! What members gossip about themselves for people to see: free disk space, release and tags.
+
+use super::EventService;
+use super::tracker::MemberSighting;
+use crate::base::disk_space::DiskSpace;
+use crate::network::peers::MemberState;
+use crate::services::members::state_keys::{DISK_KEY, ENTRY_PREFIX, VERSION_KEY, gossiped_disk};
+use crate::services::roles::tags;
+
+/// The keys that make up the state in a member event, beside the entries of `cellfs kv`.
+const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
+
+/// Returns whether a change of a gossip key can cause an event.
+pub(crate) fn is_reported_key(key: &str) -> bool {
+    key == DISK_KEY || is_event_state(key)
+}
+
+fn is_event_state(key: &str) -> bool {
+    STATE_KEYS.contains(&key) || key.starts_with(ENTRY_PREFIX)
+}
+
+impl EventService {
+    /// Measures the disk, gossips a large change, and returns the exact value. Blocking.
+    pub(crate) fn report_disk_space(&self) -> Option<DiskSpace> {
+        let (peers, (free_bytes, total_bytes)) =
+            (self.members.peers()?, self.members.measure_disk().ok()?);
+        let last = peers.own_state(DISK_KEY).and_then(|text| text.parse().ok());
+        let report = DiskSpace::next_report(last, free_bytes, total_bytes);
+        if last != Some(report) && peers.set_state(DISK_KEY, &report.to_string()).is_ok() {
+            self.mark_members();
+        }
+        Some(DiskSpace {
+            free_bytes,
+            ..report
+        })
+    }
+
+    /// Lists current and former members, or returns `None` while the node is starting.
+    pub(crate) fn member_sightings(&self) -> Option<Vec<MemberSighting>> {
+        let peers = self.members.peers()?;
+        let mut states = peers.states();
+        let sightings = peers.members().into_iter().filter_map(|member| {
+            let departure = match member.state {
+                MemberState::Pending { .. } => return None,
+                MemberState::Left => Some("it left with `cellfs leave`"),
+                MemberState::Forgotten => Some("a member removed it with `cellfs forget`"),
+                MemberState::Us | MemberState::Alive | MemberState::Unreachable => None,
+            };
+            let mut state = states.remove(&member.node).unwrap_or_default();
+            let disk = gossiped_disk(&state);
+            state.retain(|key, _| is_event_state(key));
+            // A starting node sets this key last. Without it, the state is not complete yet.
+            if !state.contains_key(tags::KEY_KEEPS) {
+                state.clear();
+            }
+            Some(MemberSighting {
+                node: member.node,
+                name: member.name,
+                departure,
+                is_reachable: matches!(member.state, MemberState::Us | MemberState::Alive),
+                state,
+                disk,
+            })
+        });
+        Some(sightings.collect())
+    }
+}

@@ -1,0 +1,32 @@
+//! Serves `cellfs forget`, which removes a member without a handover.
+
+use super::HandoverService;
+use crate::base::id::NodeId;
+use crate::control::failure::CommandResult;
+use crate::control::wire::MemberEntry;
+use crate::services::members::commands::member_info;
+use crate::services::members::find_member;
+
+impl HandoverService {
+    /// Removes a node from the cell, and returns its entry.
+    pub(crate) async fn forget(&self, node: &str) -> CommandResult<MemberEntry> {
+        let p = self.members.require_peers()?;
+        let id = find_member(p, node)?;
+        let heads = self.heads_of(id);
+        p.forget(id, heads).await?;
+        let found = p.members().into_iter().find(|m| m.node == id);
+        Ok(found.map(member_info).unwrap_or_default())
+    }
+
+    /// Encodes the latest locally accepted heads of a node, as an opaque note for the membership
+    /// log.
+    pub(crate) fn heads_of(&self, id: NodeId) -> Vec<u8> {
+        let mut heads = Vec::new();
+        for v in self.volumes.all() {
+            for h in v.view().heads.iter().filter(|h| h.node == id) {
+                heads.push((v.name().clone(), h.id.to_string()));
+            }
+        }
+        postcard::to_stdvec(&heads).unwrap_or_default()
+    }
+}

@@ -1,0 +1,580 @@
+//! One pass of a handover: the commits of each volume, then its large content.
+//!
+//! The promises come from [`crate::services::copies::promises::machine`], like those for any dropped copy. Content stays on the
+//! disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
+//! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::time::sleep;
+
+use super::holdings::{BATCH_MAX, MemberHoldings};
+use super::rules::{HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step};
+use super::survivors::{describe_local_history, list_survivors};
+use super::take::{CommitHolding, TakeAnswer, TakeOffer};
+use super::wire::{ContentName, InventoryQuery};
+use super::{HandedCopies, HandoverService, HandoverStatus, holdings, wire};
+use crate::base::id::{NodeId, Oid};
+use crate::base::path::VolumePath;
+use crate::base::readable::format_count;
+use crate::base::stamp::Dot;
+use crate::base::sync::lock;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::MemberInfo;
+use crate::network::replicator::GOSSIPED_HEADS_MAX;
+use crate::network::replicator::exchange::oid_to_bytes;
+use crate::services::blocking::Blocking;
+use crate::services::copies::promises::DropTerms;
+use crate::services::inventory::InventoryItem;
+use crate::services::inventory::kinds::{ContentKind, CopyHolding};
+use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::volume::{Volume, VolumeResult};
+
+/// The files whose versions are handed over at the same time.
+const FILES_AT_ONCE: usize = 8;
+/// The pause before a member is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How often a pass asks for the promises for one piece of content.
+const PROMISE_ATTEMPTS: u32 = 4;
+/// Earlier releases gossip their heads before a sync that takes up to this long. They also leave
+/// this soon after another node has said that it has a copy.
+const OLD_RELEASE_DELAY: Duration = Duration::from_secs(3);
+/// The pieces of content that a sentence names, and the sentences in a report.
+const EXAMPLES_MAX: usize = 3;
+const OBSTACLES_MAX: usize = 8;
+
+/// Why something stays, and whether the cause may pass without anybody's help.
+type PassObstacle = (String, bool);
+
+/// A copy on this node that other members have not promised to keep.
+#[derive(Debug)]
+struct HeldCopy {
+    item: InventoryItem,
+    head: Oid,
+    /// The owners by the layout, if this copy counts for a number of copies.
+    owners: Option<Vec<NodeId>>,
+    /// The members that must keep the content.
+    needed: u32,
+}
+
+/// A running pass.
+struct HandoverPass<'a> {
+    service: &'a Arc<HandoverService>,
+    status: &'a Mutex<HandoverStatus>,
+    handed: &'a Mutex<HandedCopies>,
+    /// When anything last moved, and each member's count of received bytes.
+    activity: Mutex<(Instant, BTreeMap<NodeId, u64>)>,
+    /// For each obstacle, how much it holds up, and the first examples.
+    obstacles: Mutex<BTreeMap<PassObstacle, (u64, Vec<String>)>>,
+}
+
+/// Runs a pass and publishes its end. Returns the time that listing the content took.
+pub(crate) async fn run_pass(
+    service: &Arc<HandoverService>,
+    handed: &Mutex<HandedCopies>,
+) -> Duration {
+    let pass = HandoverPass {
+        service,
+        status: &service.state.status,
+        handed,
+        activity: Mutex::new((Instant::now(), BTreeMap::new())),
+        obstacles: Mutex::default(),
+    };
+    let number = {
+        let mut status = lock(pass.status);
+        status.passes_begun += 1;
+        status.passes_begun
+    };
+    pass.forget_stale_promises().await;
+    let began = Instant::now();
+    let volumes = pass.list_volumes().await;
+    let listing_time = began.elapsed();
+    let found = lock(pass.status).progress.files;
+    for (volume, copies) in &volumes {
+        match pass.hand_over_commits(volume).await {
+            Ok(()) => {
+                lock(pass.status).progress.volumes -= 1;
+                pass.hand_over_copies(volume, copies).await;
+            }
+            Err(obstacle) => pass.note(obstacle, || format!("volume {}", volume.name())),
+        }
+    }
+    pass.finish(number, found);
+    listing_time
+}
+
+/// Lists the copies that may be the last ones, or count for a number of copies. Blocking.
+fn list_held_copies(
+    service: &HandoverService,
+    volume: &Arc<Volume>,
+) -> CommandResult<Vec<HeldCopy>> {
+    // A flush also commits files that may be about to become local, so it needs a command.
+    if service.state.is_awaited() {
+        (volume.flush_path(&VolumePath::default())).map_err(CommandError::failed)?;
+    }
+    let (items, cell) = (
+        list_survivors(service, volume)?,
+        service.placement.cell_snapshot()?,
+    );
+    let placement = service.placement.volume_placement(&cell, volume.name());
+    let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {
+        let Some(head) = item.head else {
+            return Ok(None);
+        };
+        // A damaged copy may have chunks that no other node has.
+        let is_retained = volume.is_retained(&head);
+        if !is_retained && item.own_holding(volume) == CopyHolding::Incomplete {
+            return Ok(None);
+        }
+        let placed = match is_retained && service.roles.is_draining(service.members.id()) {
+            true => service.keep.item_by_head(volume, &head)?,
+            false => None,
+        };
+        let number = placed.as_ref().and_then(|it| it.copies).map(u32::from);
+        Ok(Some(HeldCopy {
+            item,
+            head,
+            owners: placed.and_then(|it| placement.owners_of(&it)),
+            needed: match is_retained {
+                true => service.options.copies.max(number.unwrap_or(1)),
+                false => 1,
+            },
+        }))
+    };
+    let copies = items.into_iter().filter_map(|it| describe(it).transpose());
+    (copies.collect::<VolumeResult<_>>()).map_err(CommandError::failed)
+}
+
+impl HandoverPass<'_> {
+    async fn forget_stale_promises(&self) {
+        let state = &self.service.state;
+        if state.needs_new_promises.swap(false, Ordering::SeqCst) {
+            *lock(self.handed) = HandedCopies::default();
+        }
+        let members = self.service.members.current();
+        let members: Vec<NodeId> = members.into_iter().map(|it| it.node).collect();
+        let before = std::mem::replace(&mut lock(self.handed).members, members.clone());
+        if !before.iter().all(|it| members.contains(it)) {
+            lock(self.handed).heads.clear();
+        }
+        if before.is_empty()
+            && members
+                .iter()
+                .any(|it| self.service.members.predates_inventory(*it))
+        {
+            sleep(OLD_RELEASE_DELAY).await;
+        }
+    }
+
+    async fn list_volumes(&self) -> Vec<(Arc<Volume>, Vec<HeldCopy>)> {
+        let unopened = self.service.volumes.open_failures().clone();
+        for (name, why) in unopened {
+            self.note((why, false), || format!("volume {name}"));
+        }
+        let mut all = Vec::new();
+        for volume in self.service.volumes.all() {
+            let own = volume.clone();
+            let list = move |this: &Arc<HandoverService>| {
+                Ok((
+                    list_held_copies(this, &own)?,
+                    describe_local_history(this, &own),
+                ))
+            };
+            match self.service.blocking(list).await {
+                Ok((mut copies, local_history)) => {
+                    if let Some(line) = local_history {
+                        let why =
+                            "no other member can take them; `cellfs export --at` saves a state";
+                        self.note((why.to_owned(), false), || line);
+                    }
+                    let handed = lock(self.handed);
+                    copies.retain(|it| {
+                        let key = (volume.name().clone(), it.head);
+                        volume.is_retained(&it.head) || !handed.heads.contains(&key)
+                    });
+                    all.push((volume, copies));
+                }
+                Err(error) => self.note((error.what, true), || format!("volume {}", volume.name())),
+            }
+        }
+        let (progress, copies) = (
+            &mut lock(self.status).progress,
+            all.iter().flat_map(|it| &it.1),
+        );
+        progress.volumes = all.len() as u64;
+        progress.files = copies.clone().count() as u64;
+        progress.bytes = copies
+            .filter_map(|it| it.item.len)
+            .fold(0, u64::saturating_add);
+        all
+    }
+
+    fn note(&self, obstacle: PassObstacle, name: impl FnOnce() -> String) {
+        let mut obstacles = lock(&self.obstacles);
+        let (count, examples) = obstacles.entry(obstacle).or_default();
+        *count += 1;
+        examples.extend((examples.len() < EXAMPLES_MAX).then(name));
+    }
+
+    /// Records progress, so that waiting commands go on waiting.
+    fn advance(&self) {
+        lock(&self.activity).0 = Instant::now();
+        if let Some((_, end @ (PassEnd::Delayed | PassEnd::Refused))) =
+            &mut lock(self.status).finished
+        {
+            *end = PassEnd::Advanced;
+        }
+    }
+
+    /// Takes a member's count of received bytes.
+    fn observe_count(&self, peer: NodeId, count: u64) {
+        let before = lock(&self.activity).1.insert(peer, count);
+        if before.is_some_and(|it| it != count) {
+            self.advance();
+        }
+    }
+
+    /// Fails if nothing has moved for too long, or the node is to stay after all.
+    fn check_activity(&self, peer: NodeId) -> Result<(), PassObstacle> {
+        if lock(&self.activity).0.elapsed() < timeouts::HANDOVER && self.service.roles.is_going() {
+            return Ok(());
+        }
+        let cause = match self.service.members.predates_inventory(peer) {
+            true => "it runs an older release, so upgrade it",
+            false => "the link may be down, or this node's copy damaged (cellfs scrub)",
+        };
+        let name = self.service.members.name_of(peer);
+        Err((format!("{name} receives nothing: {cause}"), true))
+    }
+
+    /// `found` is the number of copies at the beginning of the pass.
+    fn finish(&self, number: u64, found: u64) {
+        let obstacles = std::mem::take(&mut *lock(&self.obstacles));
+        let is_silent = lock(&self.activity).0.elapsed() >= timeouts::HANDOVER;
+        let mut status = lock(self.status);
+        let end = match obstacles.keys().all(|(_, may_pass)| *may_pass) {
+            _ if obstacles.is_empty() && found == 0 => PassEnd::Complete,
+            _ if obstacles.is_empty() => PassEnd::Cleared,
+            _ if status.progress.files < found && !is_silent => PassEnd::Advanced,
+            true => PassEnd::Delayed,
+            false => PassEnd::Refused,
+        };
+        let describe = |((why, _), (count, examples)): (PassObstacle, (u64, Vec<String>))| {
+            let more = match count - examples.len() as u64 {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!("{}{more}: {why}", examples.join(", "))
+        };
+        status.progress.obstacles = obstacles
+            .into_iter()
+            .take(OBSTACLES_MAX)
+            .map(describe)
+            .collect();
+        status.finished = Some((number, end));
+    }
+
+    /// Waits until a member that stays has the view's commits and the catalog of objects.
+    async fn hand_over_commits(&self, volume: &Arc<Volume>) -> Result<(), PassObstacle> {
+        let (node, name) = (self.service, volume.name());
+        let has_objects = !node.objects.catalog.batch_after(name, None).is_empty();
+        if volume.view().heads.is_empty() && !has_objects {
+            return Ok(());
+        }
+        self.cover_many_heads(volume).await;
+        let mut members = node.members.others();
+        // Only a member that may write can cover the heads of a former member.
+        members.retain(|it| {
+            (node.members.is_read_only || !it.read_only) && !node.roles.is_draining(it.node)
+        });
+        let dots = volume.view().head_dots();
+        loop {
+            let asks = members
+                .iter()
+                .map(|it| self.ask_for_commits(volume, it.node, &dots));
+            let mut asks: FuturesUnordered<_> = asks.collect();
+            let (mut fetching, mut away, mut damaged) = (None, None, None);
+            while let Some((peer, answer)) = asks.next().await {
+                match answer {
+                    Some(CommitHolding::Durable) => return Ok(()),
+                    Some(CommitHolding::Fetching(count)) => {
+                        self.observe_count(peer, count);
+                        fetching = Some(peer);
+                    }
+                    Some(CommitHolding::Damaged) => damaged = Some(node.members.name_of(peer)),
+                    None if node.roles.hosts_volume(peer, name) => away = Some(peer),
+                    None | Some(CommitHolding::NotStored | CommitHolding::Going) => {}
+                }
+            }
+            match (fetching, away) {
+                (Some(peer), _) => self.check_activity(peer)?,
+                (None, Some(peer)) => {
+                    return Err(self.explain(HandoverObstacle::TakerAway(peer), 1));
+                }
+                (None, None) => {
+                    let why = match (damaged, node.roles.volume_hosts(name)) {
+                        (Some(peer), _) => {
+                            format!("{peer} has damaged packs; see `cellfs scrub` there")
+                        }
+                        (None, Some(_)) => format!(
+                            "no member that stays stores it (choose one with `cellfs volume create \
+                             {name} --nodes LIST`)"
+                        ),
+                        (None, None) => "all other members that may write are going too".to_owned(),
+                    };
+                    return Err((why, false));
+                }
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Replaces more heads than gossip can carry with a single cover commit.
+    async fn cover_many_heads(&self, volume: &Arc<Volume>) {
+        let heads: Vec<Oid> = volume.view().heads.iter().map(|it| it.id).collect();
+        if heads.len() <= GOSSIPED_HEADS_MAX / 2 || self.service.members.is_read_only {
+            return;
+        }
+        let own = volume.clone();
+        let cover = move |_: &_| own.cover(heads).map(drop).map_err(CommandError::failed);
+        if let Err(error) = self.service.blocking(cover).await {
+            tracing::warn!(volume = %volume.name(), %error, "cannot create a cover commit");
+        }
+    }
+
+    async fn ask_for_commits(
+        &self,
+        volume: &Volume,
+        peer: NodeId,
+        dots: &[Dot],
+    ) -> (NodeId, Option<CommitHolding>) {
+        let (node, name) = (self.service, volume.name());
+        if !node.members.predates_inventory(peer) {
+            let key = (name.clone(), peer);
+            let query = InventoryQuery::Commits {
+                volume: name.clone(),
+                heads: dots.to_vec(),
+                verifies: !lock(self.handed).verifiers.contains(&key),
+            };
+            let holding = wire::ask(node, peer, &query).await.ok();
+            if holding == Some(CommitHolding::Durable) {
+                lock(self.handed).verifiers.insert(key);
+            }
+            return (peer, holding);
+        }
+        let key = format!("{GOSSIP_KEY}{name}");
+        let theirs = node
+            .members
+            .peers()
+            .and_then(|it| it.state_value(peer, &key));
+        let theirs = decode_gossiped_heads(&theirs.unwrap_or_default());
+        let holding = if (volume.view().heads.iter()).all(|it| theirs.iter().any(|h| h.id == it.id))
+        {
+            sleep(OLD_RELEASE_DELAY).await;
+            CommitHolding::Durable
+        } else if node.roles.hosts_volume(peer, name) {
+            CommitHolding::Fetching(0)
+        } else {
+            CommitHolding::NotStored
+        };
+        (
+            peer,
+            node.members.connected().contains(&peer).then_some(holding),
+        )
+    }
+
+    async fn hand_over_copies(&self, volume: &Arc<Volume>, copies: &[HeldCopy]) {
+        let mut base = None;
+        for batch in copies.chunks(BATCH_MAX) {
+            let names: Vec<_> = batch.iter().map(|it| ContentName::of(&it.item)).collect();
+            let connected = self.service.members.connected();
+            let answers = holdings::ask_members(self.service, volume, (&names, false), &connected);
+            let mut files: Vec<Vec<_>> = Vec::new();
+            for (copy, answers) in batch.iter().zip(answers.await) {
+                // The versions of a file go one by one, so that each needs only the chunks that differ.
+                let file = copy.item.file.map(|it| it.0);
+                let later = std::mem::replace(&mut base, file.zip(Some(copy.head)));
+                let later = later.filter(|it| Some(it.0) == file).map(|it| it.1);
+                match files.last_mut().filter(|_| later.is_some()) {
+                    Some(versions) => versions.push((copy, later, answers)),
+                    None => files.push(vec![(copy, later, answers)]),
+                }
+            }
+            let work = files
+                .into_iter()
+                .map(|versions| self.hand_over_file(volume, versions));
+            let work: Vec<_> = work.collect();
+            (futures::stream::iter(work)
+                .buffer_unordered(FILES_AT_ONCE)
+                .count())
+            .await;
+        }
+    }
+
+    async fn hand_over_file(
+        &self,
+        volume: &Arc<Volume>,
+        versions: Vec<(&HeldCopy, Option<Oid>, MemberHoldings)>,
+    ) {
+        for (copy, base, answers) in versions {
+            match self.hand_over_copy(volume, copy, base, answers).await {
+                Ok(()) => {
+                    (lock(self.handed).heads).insert((volume.name().clone(), copy.head));
+                    self.advance();
+                    let progress = &mut lock(self.status).progress;
+                    progress.files -= 1;
+                    progress.bytes = progress.bytes.saturating_sub(copy.item.len.unwrap_or(0));
+                }
+                Err(obstacle) => self.note(obstacle, || copy.item.describe(volume)),
+            }
+        }
+    }
+
+    async fn hand_over_copy(
+        &self,
+        volume: &Arc<Volume>,
+        copy: &HeldCopy,
+        base: Option<Oid>,
+        mut answers: MemberHoldings,
+    ) -> Result<(), PassObstacle> {
+        let (node, name) = (self.service, [ContentName::of(&copy.item)]);
+        let offer = InventoryQuery::Take(TakeOffer {
+            volume: volume.name().clone(),
+            content: name[0],
+            base: base.as_ref().map(oid_to_bytes),
+            is_current: copy.item.kind.rules().is_current,
+            is_upload: copy.item.kind == ContentKind::Upload,
+        });
+        let (mut refusals, mut attempts) = (BTreeMap::new(), 0);
+        if copy.owners.is_none() && !copy.item.kind.rules().spreads_by_itself {
+            let old = (answers.iter()).filter(|it| node.members.predates_inventory(it.0));
+            let why = "its release does not fetch such content, so upgrade it";
+            refusals.extend(old.map(|it| (it.0, why.to_owned())));
+        }
+        // The placement gives copies with a number away too, with the same promises.
+        while copy.owners.is_none() || volume.is_retained(&copy.head) {
+            if !node.roles.is_going() {
+                return Err(("the handover was cancelled".to_owned(), true));
+            }
+            let candidates = self.list_candidates(volume, copy, &answers, &refusals);
+            match next_step(&candidates, copy.needed as usize) {
+                HandoverStep::Promise(mut peers) => {
+                    // Each member that is asked reads the whole content.
+                    if attempts == 0 {
+                        peers.truncate(copy.needed as usize);
+                    }
+                    let terms = DropTerms {
+                        promises: copy.needed,
+                        peers,
+                        counts_for_number: copy.owners.is_some(),
+                    };
+                    let dropped = node
+                        .promises
+                        .drop_copy(volume, copy.head, Some(terms))
+                        .await;
+                    attempts += 1;
+                    match dropped {
+                        Ok(()) => return Ok(()),
+                        Err(why) if attempts >= PROMISE_ATTEMPTS => return Err((why.0, true)),
+                        Err(_) => sleep(RETRY_PAUSE * attempts).await,
+                    }
+                }
+                HandoverStep::Offer(takers) => {
+                    let offers = takers.iter().map(|peer| self.make_offer(*peer, &offer));
+                    for (peer, refusal) in takers.iter().zip(join_all(offers).await) {
+                        refusals.extend(refusal?.map(|why| (*peer, why)));
+                    }
+                }
+                HandoverStep::Blocked(obstacle) => {
+                    return Err(match refusals.pop_first() {
+                        Some((peer, why)) => (
+                            format!("{} refuses: {why}", node.members.name_of(peer)),
+                            true,
+                        ),
+                        None => self.explain(obstacle, copy.needed),
+                    });
+                }
+            }
+            let connected = node.members.connected();
+            let fresh = holdings::ask_members(node, volume, (&name, false), &connected);
+            answers = fresh.await.pop().unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Returns the member's reason if it refuses.
+    async fn make_offer(
+        &self,
+        peer: NodeId,
+        offer: &InventoryQuery,
+    ) -> Result<Option<String>, PassObstacle> {
+        match wire::ask(self.service, peer, offer).await {
+            Ok(TakeAnswer::Refused(why)) => return Ok(Some(why)),
+            Ok(TakeAnswer::Kept) => {}
+            Ok(TakeAnswer::Fetching(count)) => self.observe_count(peer, count),
+            // An earlier release fetches only what its own rules keep, so all that helps is waiting.
+            Err(_) => sleep(RETRY_PAUSE * 4).await,
+        }
+        self.check_activity(peer).map(|()| None)
+    }
+
+    fn list_candidates(
+        &self,
+        volume: &Volume,
+        copy: &HeldCopy,
+        answers: &MemberHoldings,
+        refusals: &BTreeMap<NodeId, String>,
+    ) -> Vec<HandoverCandidate> {
+        let (node, mut members) = (self.service, self.service.members.others());
+        members.retain(|it| {
+            copy.owners
+                .as_ref()
+                .is_none_or(|all| all.contains(&it.node))
+        });
+        // The versions of a file meet on one node, and different files spread over all nodes.
+        let file = copy.item.file.map(|(id, _)| id.branch ^ id.n);
+        let key = file.map_or_else(
+            || copy.item.sha256.0.to_vec(),
+            |it| it.to_le_bytes().to_vec(),
+        );
+        members.sort_by_cached_key(|it| {
+            let rank: [u8; 32] = blake3::keyed_hash(&it.node.0, &key).into();
+            (node.members.predates_inventory(it.node), rank)
+        });
+        let describe = |member: MemberInfo| {
+            let id = member.node;
+            let keeps_all = !member.read_only && node.roles.keeps_everything(id, volume.name());
+            HandoverCandidate {
+                node: id,
+                holding: answers.iter().find(|it| it.0 == id).and_then(|it| it.1),
+                is_going: node.roles.is_draining(id),
+                may_take: (copy.owners.is_some() || keeps_all) && !refusals.contains_key(&id),
+            }
+        };
+        members.into_iter().map(describe).collect()
+    }
+
+    fn explain(&self, obstacle: HandoverObstacle, needed: u32) -> PassObstacle {
+        match obstacle {
+            HandoverObstacle::TakerAway(peer) => (
+                format!("{} is not connected", self.service.members.name_of(peer)),
+                true,
+            ),
+            HandoverObstacle::NoTaker => {
+                let copies = format_count(needed.into(), "copy", "copies");
+                let why = format!(
+                    "too few nodes remain for {copies} (start a member with --keep share or \
+                     --keep all, or add one)"
+                );
+                (why, false)
+            }
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Judges the node's health, for `cellfs status --check`, `GET /v1/health` and the metrics.
+//!
+//! All of it is computed on request. Peers are asked for the [content](availability) that is not here,
+//! and why they lack commits.
+
+pub(crate) mod metrics;
+pub(crate) mod status;
+pub(crate) mod traffic;
+
+use std::sync::Arc;
+
+use crate::base::config::NodeOptions;
+use crate::base::jobs::Jobs;
+use crate::control::failure::CommandResult;
+use crate::control::wire::HealthColor::{Red, Yellow};
+use crate::control::wire::{HealthColor, HealthReason, HealthReport};
+use crate::network::peers::MemberState;
+use crate::network::transfer::TransferService;
+use crate::services::blocking::Blocking;
+use crate::services::copies::placement::PlacementService;
+use crate::services::copies::scrub::ScrubService;
+use crate::services::events::EventService;
+use crate::services::handover::{HandoverService, availability};
+use crate::services::members::MemberService;
+use crate::services::members::state_keys::gossiped_disk;
+use crate::services::mirrors::MirrorService;
+use crate::services::replication::ReplicationService;
+use crate::services::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
+use crate::services::retention::RetentionService;
+use crate::services::volumes::{MountedFolders, VolumeService};
+
+/// Reasons in one report.
+const REASONS_MAX: usize = 100;
+/// With less free space, the journal cannot grow.
+const FULL_BELOW_BYTES: u64 = 1 << 20;
+
+/// Describes the node for people and monitors: its status, its health and its metrics.
+pub(crate) struct HealthService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) events: Arc<EventService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) scrub: Arc<ScrubService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) mirrors: Arc<MirrorService>,
+    pub(crate) retention: Arc<RetentionService>,
+    pub(crate) handover: Arc<HandoverService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) jobs: Jobs,
+}
+
+fn reason(status: HealthColor, code: &str, message: String) -> HealthReason {
+    HealthReason {
+        status,
+        code: code.to_owned(),
+        message,
+    }
+}
+
+impl HealthService {
+    /// Returns the node's health within a few seconds.
+    pub(crate) async fn health(self: &Arc<Self>) -> CommandResult<HealthReport> {
+        let mut reasons = self.blocking(|this| Ok(this.local_reasons())).await?;
+        reasons.extend(availability::list_reasons(&self.handover).await?);
+        reasons.extend(self.stall_reasons().await?);
+        reasons.sort_by_key(|reason| std::cmp::Reverse(reason.status));
+        reasons.truncate(REASONS_MAX);
+        let worst = reasons.first().map(|reason| reason.status);
+        Ok(HealthReport {
+            status: worst.unwrap_or(HealthColor::Green),
+            reasons,
+        })
+    }
+
+    async fn stall_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
+        let members =
+            traffic::member_backlogs(self, |it| may_be_receiving(&self.replication, it)).await?;
+        let theirs = (members.into_iter())
+            .filter_map(|it| Some(format!("member {}: {}", it.name, it.backlog.stall?)));
+        let own = own_backlog(&self.replication).and_then(|it| it.stall);
+        Ok(own
+            .into_iter()
+            .chain(theirs)
+            .map(|why| reason(Yellow, "transfer-stalled", why))
+            .collect())
+    }
+
+    /// Blocking.
+    fn local_reasons(&self) -> Vec<HealthReason> {
+        let mut failures: Vec<String> = self.volumes.open_failures().values().cloned().collect();
+        for volume in self.volumes.all() {
+            let refusal = volume.check_writable().err().map(|error| error.to_string());
+            let why = refusal.or_else(|| volume.commit_error());
+            failures.extend(why.map(|why| format!("volume {}: {why}", volume.name())));
+        }
+        let own_disk = self.events.report_disk_space();
+        if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
+            let state = self.options.state.as_path().display();
+            failures.push(format!("the disk of {state} is full; free some space"));
+        }
+        let failing = failures.into_iter();
+        let mut reasons: Vec<_> = failing.map(|why| reason(Red, "writes-fail", why)).collect();
+        let failed_jobs = self
+            .jobs
+            .reports()
+            .into_iter()
+            .filter(|job| job.state.is_failing());
+        reasons.extend(failed_jobs.map(|job| {
+            let (name, why) = (job.name, job.last_error.unwrap_or_default());
+            let message = format!(
+                "job {name} was stopped by a bug, and restarts: {why}; see: cellfs status --jobs"
+            );
+            reason(Red, "job-failed", message)
+        }));
+        reasons.extend(self.member_reasons());
+        let damaged = self.scrub.describe_damaged_packs().into_iter();
+        reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
+        if let count @ 1.. = self.placement.count_overdue() {
+            let message = format!(
+                "large files and objects with fewer copies than their number: {count}; see: cellfs layout"
+            );
+            reasons.push(reason(Yellow, "copy-missing", message));
+        }
+        let downloads = self.transfers.status().downloads;
+        if let count @ 1.. = downloads.iter().filter(|it| it.stuck.is_some()).count() {
+            let message = format!(
+                "large files that this node should keep and cannot download: {count}; see: cellfs status"
+            );
+            reasons.push(reason(Yellow, "copy-missing", message));
+        }
+        for mirror in self.mirrors.mirror_statuses() {
+            if let Some(why) = mirror.message.filter(|_| mirror.state == "failing") {
+                let message = format!("mirror {}: {why}", mirror.url);
+                reasons.push(reason(Yellow, "mirror-failing", message));
+            }
+        }
+        let delay = self.events.failure();
+        reasons.extend(delay.map(|why| reason(Yellow, "events-delayed", why)));
+        reasons
+    }
+
+    fn member_reasons(&self) -> Vec<HealthReason> {
+        let Some(peers) = self.members.peers() else {
+            return Vec::new();
+        };
+        let (mut reasons, states) = (Vec::new(), peers.states());
+        if !peers.is_member(self.members.id()) {
+            let message = "this node is no longer a member, so its writes reach no other node";
+            reasons.push(reason(Red, "not-a-member", message.to_owned()));
+        }
+        if peers.is_paused() {
+            reasons.push(reason(Yellow, "paused", PAUSE_WARNING.to_owned()));
+            return reasons;
+        }
+        let refusals = self.members.refusal_warnings().into_iter();
+        reasons.extend(refusals.map(|why| reason(Yellow, "member-refuses", why)));
+        for member in peers.members() {
+            let (name, id) = (&member.name, member.node.short());
+            let disk = states.get(&member.node).and_then(gossiped_disk);
+            if member.state == MemberState::Unreachable {
+                let message = format!(
+                    "member {name} is unreachable; if it is gone for good: cellfs forget {id}"
+                );
+                reasons.push(reason(Yellow, "member-unreachable", message));
+            } else if let Some(disk) = disk.filter(|disk| disk.is_low) {
+                let free = disk.free_bytes / 1_000_000;
+                let message = format!("member {name} has only {free} MB of disk space left");
+                reasons.push(reason(Yellow, "disk-low", message));
+            }
+        }
+        reasons
+    }
+}

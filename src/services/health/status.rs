@@ -1,0 +1,241 @@
+//! Collects the node's status, for `cellfs status` and `GET /v1/status`. Blocking.
+
+use std::collections::BTreeMap;
+
+use super::HealthService;
+use crate::base::id::NodeId;
+use crate::control::wire::{
+    HeadStatus, NodeStatus, PeerStatus, TransferSource, TransferStatus, VolumeStatus,
+};
+use crate::network::peers;
+use crate::network::peers::{MemberState, PeerRefusal};
+use crate::services::handover;
+use crate::services::members::commands::state_name;
+use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
+use crate::volume::Volume;
+
+/// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
+pub(crate) fn has_shadowed_entry(v: &Volume) -> bool {
+    let view = v.view();
+    let name = crate::base::name::SNAPSHOT_DIR_NAME;
+    let found = crate::model::record::git_tree::find(&*view.stage, &view.tree, name);
+    found.is_ok_and(|e| e.is_some())
+}
+
+pub(crate) fn peer_status(
+    m: peers::MemberInfo,
+    lags: &BTreeMap<NodeId, u64>,
+    state: Option<&BTreeMap<String, String>>,
+) -> PeerStatus {
+    PeerStatus {
+        free_bytes: state.and_then(gossiped_disk).map(|disk| disk.free_bytes),
+        version: m
+            .version
+            .clone()
+            .or_else(|| state?.get(VERSION_KEY).cloned()),
+        lag: lags.get(&m.node).copied(),
+        node: m.node.to_string(),
+        state: state_name(&m).to_owned(),
+        name: m.name,
+        addr: m.addr.map(|a| a.to_string()),
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "a round trip in whole milliseconds"
+        )]
+        rtt_ms: m.rtt_ms.map(|r| r.round() as u64),
+    }
+}
+
+impl HealthService {
+    pub(crate) fn current_status(&self) -> NodeStatus {
+        let all = self
+            .members
+            .peers()
+            .map(|p| p.members())
+            .unwrap_or_default();
+        let lags = self.replication.peer_lags();
+        let states = self.members.peers().map(|p| p.states()).unwrap_or_default();
+        let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
+        let mut warnings = self.warnings();
+        warnings.extend(self.members.refusal_warnings());
+        warnings.extend(self.read_only_warnings());
+        warnings.extend(self.events.failure());
+        warnings.extend(handover::describe_drain(&self.handover));
+        let is_paused = self.members.peers().is_some_and(|it| it.is_paused());
+        warnings.extend(
+            is_paused.then(|| crate::services::replication::traffic::PAUSE_WARNING.to_owned()),
+        );
+        let mut volumes = Vec::new();
+        for volume in self.volumes.all() {
+            warnings.extend(self.volumes.attribute_warnings(&volume));
+            volumes.push(self.volume_status(&volume, &mut warnings));
+        }
+        NodeStatus {
+            node: self.members.id().to_string(),
+            pid: std::process::id(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            name: self.options.name.clone(),
+            listen: self.options.listen.to_string(),
+            cell: self
+                .members
+                .peers()
+                .map(|p| p.cell().to_string())
+                .unwrap_or_default(),
+            state: self.options.state.clone(),
+            free_bytes,
+            mirrors: self.mirrors.mirror_statuses(),
+            warnings,
+            peers: all
+                .into_iter()
+                .filter(|m| !matches!(m.state, MemberState::Us | MemberState::Pending { .. }))
+                .map(|m| (states.get(&m.node), m))
+                .map(|(state, m)| peer_status(m, &lags, state))
+                .collect(),
+            mounts: self.folders.list(),
+            jobs: self.jobs.reports(),
+            volumes,
+            transfer: self.transfer_status(),
+            copies: self.placement.copies_status(),
+            repairs: self.scrub.describe_repairs(),
+        }
+    }
+
+    pub(crate) fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
+        let (local, local_warnings) = crate::services::volumes::local_paths::summarize(v);
+        warnings.extend(local_warnings);
+        let view = v.view();
+        let behind = self.replication.behind(v.name()) as u64;
+        VolumeStatus {
+            name: v.name().to_string(),
+            view: view.commit.map(|c| c.to_string()),
+            heads: view
+                .heads
+                .iter()
+                .map(|h| HeadStatus {
+                    node: h.node.to_string(),
+                    branch: h.stamp.branch.to_string(),
+                    seq: h.stamp.seq,
+                    id: h.id.to_string(),
+                    content: h.content.map(|c| c.to_string()).unwrap_or_default(),
+                })
+                .collect(),
+            dirty: v.dirty() as u64,
+            behind,
+            local,
+            journal: match v.journal().poisoned() {
+                None => "ok".to_owned(),
+                Some(why) => format!("poisoned: {why}"),
+            },
+            sync: self
+                .replication
+                .fetches()
+                .get(v.name())
+                .map(|f| f.progress()),
+        }
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let clocks = crate::services::retention::clocks::warnings(&self.retention).into_iter();
+        let volumes = self.volumes.all();
+        let full = volumes.iter().filter(|v| v.is_waiting_for_space()).map(|v| {
+            format!(
+                "volume {}: the disk was full when the node started: reads work, but nothing is \
+                 written until there is room",
+                v.name()
+            )
+        });
+        let troubles = volumes.iter().filter_map(|v| {
+            let why = v.commit_error()?;
+            Some(format!(
+                "volume {}: commits fail, so writes stay in the journal: {why}",
+                v.name()
+            ))
+        });
+        let damaged = volumes.iter().filter_map(|v| {
+            let what = v.journal_damage()?;
+            Some(format!(
+                "volume {}: the most recent writes may be lost: {what}",
+                v.name()
+            ))
+        });
+        let hidden = volumes.iter().filter(|v| has_shadowed_entry(v)).map(|v| {
+            format!(
+                "volume {}: the top-level entry .cellfs is not shown in folders; rename it in a \
+                 clone: git mv .cellfs NAME",
+                v.name()
+            )
+        });
+        let aside = volumes.iter().filter_map(|v| {
+            let (dir, n) = v.kept_aside()?;
+            let what = if n == 1 {
+                "file that is"
+            } else {
+                "files that are"
+            };
+            Some(format!(
+                "volume {}: {n} {what} in no commit: copy the files you need from {}, then \
+                 remove that directory",
+                v.name(),
+                dir.display()
+            ))
+        });
+        let all = clocks.chain(full).chain(troubles).chain(damaged);
+        let all = all.chain(volumes.iter().flat_map(|v| v.warnings()));
+        let unopened = self.volumes.open_failures().clone();
+        let all = all.chain(unopened.into_values());
+        all.chain(hidden).chain(aside).collect()
+    }
+
+    pub(crate) fn transfer_status(&self) -> Option<TransferStatus> {
+        let s = self.transfers.status();
+        let source = |(node, bytes_done, rate): &(NodeId, u64, u64)| TransferSource {
+            node: node.to_string(),
+            bytes_done: *bytes_done,
+            rate: *rate,
+        };
+        (s.files + s.waiting + s.bytes_done > 0).then(|| TransferStatus {
+            files: s.files,
+            waiting: s.waiting,
+            bytes_done: s.bytes_done,
+            bytes_left: s.bytes_left,
+            rate: s.rate,
+            seconds_left: s.seconds_left(),
+            from: s.from.iter().map(source).collect(),
+            stuck: s.stuck,
+        })
+    }
+
+    /// Explains why a read-only member is refused by peers, or shows files that peers lack.
+    pub(crate) fn read_only_warnings(&self) -> Vec<String> {
+        let Some(peers) = self.members.peers().filter(|_| self.members.is_read_only) else {
+            return Vec::new();
+        };
+        let refusals = peers.refusals();
+        let mut outdated = peers.members();
+        outdated.retain(|m| refusals.get(&m.node) == Some(&PeerRefusal::NotMember));
+        let outdated = outdated.iter().map(|member| {
+            format!(
+                "node {} runs a release without read-only members and refuses the connection; \
+                 upgrade cellfs there",
+                member.name
+            )
+        });
+        let mut diverged = self.volumes.all();
+        diverged.retain(|v| {
+            v.view()
+                .heads
+                .iter()
+                .any(|head| head.node == self.members.id())
+        });
+        let diverged = diverged.iter().map(|volume| {
+            format!(
+                "volume {} has changes from before this node became a read-only member, which the \
+                 other members refuse; copy what you need, stop the node, and remove {}",
+                volume.name(),
+                volume.dir().display()
+            )
+        });
+        outdated.chain(diverged).collect()
+    }
+}

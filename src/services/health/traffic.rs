@@ -1,0 +1,76 @@
+//! Serves `cellfs pause`, `resume` and `limit`, and asks the members what they have yet to receive.
+//!
+//! Members are asked on demand, so an idle cell sends nothing. Threads: the runtime.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+
+use super::HealthService;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, TrafficRequest};
+use crate::network::peers::limit_silence;
+use crate::services::blocking::Blocking;
+use crate::services::handover::wire;
+use crate::services::handover::wire::InventoryQuery;
+use crate::services::replication::traffic::{own_backlog, store_pause};
+
+/// Asks the connected members for which `is_asked` holds. Lists those that lack something or are silent.
+pub(crate) async fn member_backlogs(
+    service: &Arc<HealthService>,
+    is_asked: impl Fn(&PeerStatus) -> bool,
+) -> CommandResult<Vec<MemberBacklog>> {
+    let (status, connected) = (
+        service
+            .blocking(|service| Ok(service.current_status()))
+            .await?,
+        &service.members.connected(),
+    );
+    let ask = |peer: PeerStatus| async move {
+        let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
+        let asking = wire::ask_for_report::<Option<Backlog>>(
+            &service.handover,
+            id,
+            &InventoryQuery::Backlog,
+        );
+        let answer = limit_silence(timeouts::PROMPT_ANSWER, asking).await;
+        let silent = answer.is_err();
+        // The member may not know of the latest commit yet, or run an earlier release.
+        let backlog = (answer.ok().and_then(Result::ok).flatten())
+            .or_else(|| (silent || peer.lag > Some(0)).then(Backlog::default))?;
+        Some(MemberBacklog {
+            name: peer.name,
+            silent,
+            backlog,
+        })
+    };
+    let asks: Vec<_> = status.peers.into_iter().filter(is_asked).map(ask).collect();
+    Ok(join_all(asks).await.into_iter().flatten().collect())
+}
+
+/// Serves a command.
+pub(crate) async fn handle(
+    service: &Arc<HealthService>,
+    request: TrafficRequest,
+) -> CommandResult<TrafficReport> {
+    let (peers, mut report) = (service.members.require_peers()?, TrafficReport::default());
+    match request {
+        TrafficRequest::Settings => {}
+        TrafficRequest::Progress => {
+            report.sending = member_backlogs(service, |_| true).await?;
+            report.receiving = own_backlog(&service.replication);
+        }
+        TrafficRequest::Pause(is_paused) => {
+            let store = move |service: &Arc<HealthService>| {
+                store_pause(service.options.state.as_path(), is_paused)
+                    .map_err(CommandError::failed)
+            };
+            service.blocking(store).await?;
+            peers.set_paused(is_paused);
+        }
+        TrafficRequest::Limit(limits) => peers.set_rate_limits(limits),
+    }
+    (report.paused, report.limits) = (peers.is_paused(), peers.rate_limits());
+    Ok(report)
+}

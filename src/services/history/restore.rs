@@ -1,0 +1,355 @@
+//! Serves `cellfs restore`, which commits no file whose content is gone or about to go.
+//!
+//! A first plan finds the large content that would come back. That content is held against expiry,
+//! and read here or on a member. The second plan leaves out what cannot be read, and is committed.
+//! Threads: a blocking thread of the runtime.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::HistoryService;
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{ChangeReport, RestoreRequest, SkipReason, SkippedPath};
+use crate::fs::history_tip;
+use crate::model::history::HistoryResult;
+use crate::model::history::restore::RestoreSource;
+use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::model::record::git_commit;
+use crate::model::record::model::FileKind;
+use crate::services::handover::holdings;
+use crate::services::handover::wire::ContentName;
+use crate::services::inventory::kinds::{ContentKind, CopyHolding};
+use crate::services::inventory::{InventoryItem, own_holding};
+use crate::storage::chunk::Sha256;
+use crate::storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::volume::error::VolumeError;
+use crate::volume::{ChangeRequest, Volume};
+
+/// The most bytes of paths in a report, which must fit one response.
+const REPORTED_BYTES_MAX: usize = 128 << 10;
+
+/// Identifies an entry of a past state.
+type EntryKey = (Option<FileId>, EntryName, Oid);
+
+fn key_of(entry: &SnapshotEntry) -> EntryKey {
+    (entry.id, entry.name.clone(), entry.blob)
+}
+
+/// Tells which content of a past state can come back.
+struct RestorableContent {
+    volume: Arc<Volume>,
+    past: VolumeSnapshot,
+    /// See [`RestoreSource::pointers`].
+    pointers: HashMap<Oid, Oid>,
+    /// The entries at paths that are local now.
+    hidden: HashSet<EntryKey>,
+    /// The verdicts on large content. `None` during the first plan.
+    large: Option<HashMap<Oid, Option<SkipReason>>>,
+}
+
+impl RestorableContent {
+    fn find_obstacle(&self, entry: &SnapshotEntry) -> Option<SkipReason> {
+        let (volume, blob) = (&self.volume, entry.blob);
+        if self.hidden.contains(&key_of(entry)) {
+            return Some(SkipReason::Local);
+        }
+        if !entry.kind.has_bytes() {
+            return None;
+        }
+        if let Err(VolumeError::Purged) = volume.check_not_purged(entry.kind, blob) {
+            return Some(SkipReason::Purged);
+        }
+        if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
+            return Some(SkipReason::Expired);
+        }
+        if self.read_pointer(entry).is_some() {
+            return Some(SkipReason::Unavailable);
+        }
+        let large = self
+            .large
+            .as_ref()
+            .filter(|_| entry.kind == FileKind::Large)?;
+        // Content without a verdict was in the folder during the first plan.
+        large.get(&blob).copied().unwrap_or_else(|| {
+            let is_complete = own_holding(volume, &blob) != CopyHolding::Incomplete;
+            (!is_complete).then_some(SkipReason::Unavailable)
+        })
+    }
+
+    /// Returns the content that an entry stands for. Only the tree of a pushed commit has pointers
+    /// instead of large files.
+    fn read_pointer(&self, entry: &SnapshotEntry) -> Option<Sha256> {
+        let may_be_pointer = entry.id.is_none()
+            && entry.kind == FileKind::File
+            && self
+                .past
+                .size(entry)
+                .is_ok_and(|size| size < POINTER_BYTES_MAX as u64);
+        let bytes = may_be_pointer.then(|| self.past.bytes(&entry.blob).ok())??;
+        parse_pointer(&bytes).map(|it| it.0)
+    }
+
+    /// Gets the manifests for the pointers at or below a path, as far as any node has them.
+    fn follow_pointers(
+        &mut self,
+        service: &HistoryService,
+        path: &VolumePath,
+    ) -> CommandResult<()> {
+        let mut stack = Vec::from_iter(self.past.plain_commit().and(self.past.find(path)?));
+        while let Some(entry) = stack.pop() {
+            if let Some(dir) = &entry.dir {
+                stack.extend(self.past.list(dir)?);
+            } else if let Some(sha256) = self.read_pointer(&entry) {
+                let _skipped_later = Handle::current()
+                    .block_on(service.objects.learn_manifest(&self.volume, sha256));
+                let head = service
+                    .objects
+                    .object_head(&self.volume, sha256.0)
+                    .map_err(CommandError::failed)?;
+                self.pointers.extend(head.map(|head| (entry.blob, head)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans the restore without committing, and returns the manifest heads in its changes.
+    fn list_large(
+        &self,
+        service: &HistoryService,
+        request: &RestoreRequest,
+    ) -> CommandResult<BTreeSet<Oid>> {
+        let mut n = 0;
+        let mut unused_id = || {
+            n += 1;
+            FileId {
+                branch: u64::MAX,
+                n,
+            }
+        };
+        let plan = service.volumes.history(&self.volume).restore(
+            &history_tip(&self.volume.view()),
+            &request.of.path,
+            &self.source(&request.at, &|entry| self.find_obstacle(entry).is_none()),
+            &mut unused_id,
+            &mut |_, _| Ok(()),
+        )?;
+        let large = (plan.changes.iter()).filter(|it| it.kind() == Some(FileKind::Large));
+        Ok(large.filter_map(|it| it.blob()).collect())
+    }
+
+    fn source<'a>(
+        &'a self,
+        spec: &'a str,
+        is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+    ) -> RestoreSource<'a> {
+        RestoreSource {
+            snapshot: &self.past,
+            spec,
+            pointers: &self.pointers,
+            is_readable,
+        }
+    }
+
+    /// Finds the paths of the entries that a plan has left out.
+    fn list_skipped(
+        &self,
+        (source, top): (&RestoreSource<'_>, &VolumePath),
+        entries: &[SnapshotEntry],
+    ) -> HistoryResult<Vec<SkippedPath>> {
+        let keys: HashSet<_> = entries.iter().map(key_of).collect();
+        // A file may have had another name then.
+        let start = self.past.find(top)?.or_else(|| entries.first().cloned());
+        let mut stack = Vec::from_iter(
+            start
+                .filter(|_| !keys.is_empty())
+                .map(|it| (top.clone(), it)),
+        );
+        let mut skipped = Vec::new();
+        while let Some((path, entry)) = stack.pop() {
+            let entry = source.follow_pointer(entry);
+            if let Some(dir) = entry
+                .dir
+                .as_ref()
+                .filter(|_| !keys.contains(&key_of(&entry)))
+            {
+                let below = self.past.list(dir)?.into_iter().rev();
+                stack.extend(below.map(|it| (path.join(&it.name), it)));
+            } else if keys.contains(&key_of(&entry)) {
+                let reason = self
+                    .find_obstacle(&entry)
+                    .unwrap_or(SkipReason::Unavailable);
+                skipped.push(SkippedPath { path, reason });
+            }
+        }
+        Ok(skipped)
+    }
+}
+
+/// Returns for each manifest head why its content cannot be read, if it cannot.
+fn verify_large(
+    service: &HistoryService,
+    volume: &Arc<Volume>,
+    heads: BTreeSet<Oid>,
+    expired: &HashSet<Oid>,
+) -> HashMap<Oid, Option<SkipReason>> {
+    let (mut verdicts, mut lacking) = (HashMap::new(), Vec::new());
+    for head in heads {
+        let verdict = match volume.manifest_head(&head) {
+            Ok(_) if holdings::retain_if_intact(volume, &head) => None,
+            // Other members may be deleting their copies at this moment.
+            Ok(_) if expired.contains(&head) => Some(SkipReason::Expired),
+            Ok(manifest) => {
+                let item = InventoryItem::new(
+                    volume,
+                    ContentKind::OldVersion,
+                    manifest.sha256,
+                    Some(head),
+                );
+                lacking.push(ContentName::of(&item));
+                Some(SkipReason::Unavailable)
+            }
+            Err(_) => Some(SkipReason::Unavailable),
+        };
+        verdicts.insert(head, verdict);
+    }
+    // One intact copy is enough, so the members are asked in turn.
+    for peer in service.members.connected() {
+        let members = [peer];
+        let asking = holdings::ask_members(&service.handover, volume, (&lacking, true), &members);
+        let mut answers = Handle::current().block_on(asking).into_iter();
+        lacking.retain(|name| {
+            let is_held = answers.next().is_some_and(|it| holdings::is_held(&it));
+            verdicts.extend(name.head().filter(|_| is_held).map(|head| (head, None)));
+            !is_held
+        });
+    }
+    verdicts
+}
+
+fn refusal(path: &VolumePath, spec: &str, reason: SkipReason) -> CommandError {
+    let what = format!("cannot restore {path} as of {spec}: {}", reason.describe());
+    CommandError::failed(what).hint(reason.hint())
+}
+
+/// Refuses to restore a directory from a commit that a purge has rewritten, and whose records are
+/// unknown. Such a tree lacks the files that clones do not see, so the restore would delete those.
+fn refuse_filtered_tree(
+    volume: &Volume,
+    past: &VolumeSnapshot,
+    request: &RestoreRequest,
+) -> CommandResult<()> {
+    let commit = past
+        .plain_commit()
+        .map(|id| git_commit::read(&**volume.repo(), &id));
+    let is_filtered = commit.is_some_and(|it| it.is_ok_and(|it| it.is_by_node()));
+    if is_filtered
+        && past
+            .find(&request.of.path)?
+            .is_some_and(|it| it.dir.is_some())
+    {
+        let what = format!("{} shows the folder only as clones see it", request.at);
+        return Err(CommandError::failed(what).hint("use a time, or an id from: cellfs log FILE"));
+    }
+    Ok(())
+}
+
+/// Restores what can be read of a path, and reports the rest.
+pub(crate) fn restore(
+    service: &HistoryService,
+    request: &RestoreRequest,
+) -> CommandResult<ChangeReport> {
+    let volume = service.volumes.require(request.of.volume.clone())?;
+    let (history, path, spec) = (
+        service.volumes.history(&volume),
+        request.of.path.clone(),
+        request.at.clone(),
+    );
+    // Resolve the time before committing pending writes, so `1s` means a second before the command.
+    let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
+    refuse_filtered_tree(&volume, &past, request)?;
+    volume.flush_path(&path).map_err(CommandError::failed)?;
+    // A git commit says nothing about the files that clones do not see, so those stay.
+    let past = match past.plain_commit().is_some()
+        && past.find(&path)?.is_some_and(|it| it.dir.is_some())
+    {
+        true => (past.map_tree(|stage, tree| volume.tree_as_in_folder(stage, tree)))
+            .map_err(CommandError::failed)?,
+        false => past,
+    };
+    let mut hidden = HashSet::new();
+    let local_entries = volume.local_entries().map_err(CommandError::failed)?;
+    for local in local_entries.into_iter().filter_map(|it| it.path) {
+        if path.starts_with(&local) {
+            return Err(refusal(&path, &spec, SkipReason::Local));
+        }
+        hidden.extend(past.find(&local)?.as_ref().map(key_of));
+    }
+    let mut content = RestorableContent {
+        volume: volume.clone(),
+        past,
+        hidden,
+        pointers: HashMap::new(),
+        large: None,
+    };
+    content.follow_pointers(service, &path)?;
+    let heads = content.list_large(service, request)?;
+    // Held content counts as in use, so what has expired is noted first.
+    if !heads.is_empty() {
+        service.retention.refresh_expired(&volume)?;
+    }
+    let expired: HashSet<Oid> = heads
+        .iter()
+        .copied()
+        .filter(|it| volume.has_expired(it))
+        .collect();
+    let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
+    content.large = Some(verify_large(service, &volume, heads, &expired));
+    let made = volume.apply_changes(move |view, stage, mint| {
+        let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
+            stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
+            Ok(())
+        };
+        let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
+        let source = content.source(&spec, &is_readable);
+        let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
+        let mut skipped = content.list_skipped((&source, &path), &plan.skipped)?;
+        if let [only] = skipped.as_slice()
+            && only.path == path
+        {
+            return Err(refusal(&path, &spec, only.reason));
+        }
+        let (count, mut bytes) = (skipped.len(), 0);
+        skipped.retain(|it| {
+            bytes += it.path.as_bytes().len() + 32;
+            bytes <= REPORTED_BYTES_MAX
+        });
+        let shown = match path.is_root() {
+            true => "all".to_owned(),
+            false => path.to_string(),
+        };
+        Ok(ChangeRequest {
+            message: format!("restore {shown} as of {spec}"),
+            output: ChangeReport {
+                path,
+                commit: None,
+                made: plan.made,
+                changed: plan.changed,
+                removed: plan.removed,
+                more_skipped: (count - skipped.len()) as u64,
+                skipped,
+            },
+            changes: plan.changes,
+        })
+    });
+    let (report, commit) = made.map_err(CommandError::failed)??;
+    Ok(ChangeReport {
+        commit: commit.map(|it| it.to_string()),
+        ..report
+    })
+}

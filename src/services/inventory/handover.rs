@@ -1,3 +1,0 @@
-//! Hands content over when a node goes.
-
-pub mod rules;

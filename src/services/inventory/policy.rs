@@ -1,0 +1,72 @@
+//! Stores the retention policy of each volume in the cell's settings, below `retention/`.
+//!
+//! Invariant: a missing or unreadable setting keeps everything. Threads: any.
+
+use serde::{Deserialize, Serialize};
+
+use super::InventoryService;
+use crate::base::format;
+use crate::base::id::VolumeName;
+use crate::base::retention_policy::RetentionPolicy;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::MemberInfo;
+use crate::volume::gaps::HistoryRule;
+
+/// The value of a volume's setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PolicySetting {
+    pub(crate) policy: RetentionPolicy,
+    /// The founder of the cell set the policy on its own. Such a policy does not apply to a volume
+    /// that begins with a git push.
+    pub(crate) is_default: bool,
+}
+
+fn setting_key(volume: &VolumeName) -> String {
+    format!("retention/{volume}")
+}
+
+impl InventoryService {
+    pub(crate) fn stored_policy(&self, volume: &VolumeName) -> Option<PolicySetting> {
+        self.read_setting(volume).map(|it| it.0)
+    }
+
+    /// Returns the policy of a volume if the policy includes the history.
+    pub(crate) fn stored_history_rule(&self, volume: &VolumeName) -> Option<HistoryRule> {
+        let (setting, ref_patterns) = self.read_setting(volume)?;
+        Some(HistoryRule {
+            policy: setting.policy,
+            ref_patterns: ref_patterns?,
+        })
+    }
+
+    /// The patterns of `--history-of` follow the policy, if the policy includes the history.
+    fn read_setting(&self, volume: &VolumeName) -> Option<(PolicySetting, Option<Vec<String>>)> {
+        let settings = self.settings.current();
+        let value = settings.get(&setting_key(volume))?;
+        let (setting, rest) =
+            postcard::take_from_bytes(value.strip_prefix(&[format::RETENTION])?).ok()?;
+        Some((setting, postcard::from_bytes(rest).ok().flatten()))
+    }
+
+    /// Sets or removes a policy. Returns the members that have not confirmed the change.
+    pub(crate) async fn store_policy(
+        &self,
+        volume: &VolumeName,
+        setting: Option<PolicySetting>,
+        history: Option<&[String]>,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        let value = setting.map(|it| postcard::to_extend(&(it, history), vec![format::RETENTION]));
+        let value = value.transpose().map_err(CommandError::bug)?;
+        self.settings.set(&setting_key(volume), value).await
+    }
+
+    /// Gives the node's volume the policy of a new cell.
+    pub(crate) async fn store_default_policy(&self) -> CommandResult<()> {
+        let setting = PolicySetting {
+            policy: RetentionPolicy::NEW_CELL,
+            is_default: true,
+        };
+        let stored = self.store_policy(&self.options.volume, Some(setting), None);
+        stored.await.map(drop)
+    }
+}

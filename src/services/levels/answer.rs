@@ -1,0 +1,269 @@
+//! Answers queries about replicas, from members and from this node.
+//!
+//! Invariant: an item is called durable only after the journal, and the chunk store if needed, have
+//! been synced with the item in them.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::LevelService;
+use super::counting::ReplicaState;
+use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, ReplicaQuery};
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
+use crate::model::record::model::FileKind;
+use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::services::blocking::Blocking;
+use crate::services::copies::keep::contents::StoredItem;
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::services::request_wire;
+use crate::storage::chunk::Sha256;
+use crate::volume::paths::ViewPathResolver;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long a query waits for pending items. The asking node repeats the query.
+const LONG_POLL: Duration = Duration::from_secs(1);
+
+/// Bounds the queries that are read and answered at once. Further queries wait.
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(1024);
+
+/// Serves a member's query. The caller has already read the length and the kind.
+pub(crate) async fn serve(
+    service: Arc<LevelService>,
+    peer: NodeId,
+    len: u32,
+    mut request: RecvStream,
+    mut reply: SendStream,
+) -> io::Result<()> {
+    let _permit = QUERY_PERMITS.acquire().await.map_err(io::Error::other)?;
+    let query = limit_silence(
+        timeouts::REQUEST,
+        request_wire::read_body(len, &mut request),
+    )
+    .await??;
+    let response = match query {
+        ReplicaQuery::Confirm(claim) => {
+            let changes_objects =
+                (claim.items.iter()).any(|it| matches!(it, ReplicaItem::Object(_)));
+            if claim.items.len() > ITEMS_MAX || changes_objects && !service.members.may_write(peer)
+            {
+                return Err(io::Error::other("the member may not ask this"));
+            }
+            postcard::to_stdvec(&service.replica_states(&Arc::new(claim)).await)
+        }
+        ReplicaQuery::Version { volume, path } => {
+            let path = VolumePath::new(&path).map_err(io::Error::other)?;
+            let version = service.path_version(volume, path).await;
+            postcard::to_stdvec(&version.map_err(io::Error::other)?)
+        }
+        ReplicaQuery::Catalog(cursor) => {
+            let page =
+                service.blocking(move |service| Ok(service.objects.catalog.page_after(cursor)));
+            postcard::to_stdvec(&page.await.map_err(io::Error::other)?)
+        }
+    };
+    let response = response.map_err(io::Error::other)?;
+    limit_silence(timeouts::REQUEST, reply.write_all(&response)).await??;
+    reply.finish();
+    Ok(())
+}
+
+impl LevelService {
+    /// Returns this node's state of each item, once no item is pending or a second has passed.
+    pub(crate) async fn replica_states(
+        self: &Arc<Self>,
+        claim: &Arc<ReplicaClaim>,
+    ) -> Vec<ReplicaState> {
+        let end = Instant::now() + LONG_POLL;
+        for item in &claim.items {
+            if let ReplicaItem::Object(entry) = item
+                && let Err(error) = self.placement.adopt_object(&claim.volume, *entry).await
+            {
+                tracing::debug!(%error, "cannot take over an object yet");
+            }
+            if let ReplicaItem::LfsFile(sha256) = item
+                && let Some(volume) = self.volumes.get(&claim.volume)
+                && let Err(error) = self.objects.learn_manifest(&volume, Sha256(*sha256)).await
+            {
+                tracing::debug!(%error, "cannot get the manifest of a git-lfs file yet");
+            }
+        }
+        loop {
+            let check = async {
+                let shared = claim.clone();
+                let states = self
+                    .blocking(move |this| this.check_claim(&shared).map_err(CommandError::failed));
+                let states = states.await.unwrap_or_else(|error| {
+                    tracing::debug!(%error, "cannot confirm a write");
+                    vec![ReplicaState::Pending; claim.items.len()]
+                });
+                let is_final = !states.contains(&ReplicaState::Pending) || Instant::now() >= end;
+                is_final.then_some(states)
+            };
+            if let Some(states) = self.volumes.check_or_wait(check).await {
+                return states;
+            }
+        }
+    }
+
+    /// Blocks on the disk.
+    fn check_claim(&self, claim: &ReplicaClaim) -> VolumeResult<Vec<ReplicaState>> {
+        let found = self.volumes.get(&claim.volume).map(|v| (v.view(), v));
+        let Some((view, volume)) = found.filter(|(view, _)| view.contains(&claim.heads)) else {
+            return Ok(vec![ReplicaState::Pending; claim.items.len()]);
+        };
+        // Admitted heads are otherwise synced later, outside the path to a reader.
+        volume.journal().sync(volume.journal().last())?;
+        if (claim.items.iter()).any(|item| matches!(item, ReplicaItem::LargeFile { .. })) {
+            // The scan starts downloads with the previous version as their base.
+            self.keep.scan_now(&volume)?;
+        }
+        let mut paths = ViewPathResolver::new(&volume, &view);
+        let state = |item: &ReplicaItem| match item {
+            ReplicaItem::Commits => Ok(ReplicaState::Durable),
+            ReplicaItem::LargeFile { path, head } => {
+                let item = self.item_of_version(&volume, path, head)?;
+                let is_kept = match self.placement.owns_item(&volume, item.as_ref()) {
+                    Some(owns) => owns,
+                    None => self.keep.evaluate_keep_rules(&volume, path, &mut paths)?.0,
+                };
+                self.content_state(&volume, Some(*head), is_kept)
+            }
+            ReplicaItem::Object(entry) => self.object_state(&volume, entry),
+            ReplicaItem::LfsFile(sha256) => {
+                let item = self.keep.item_by_sha256(&volume, *sha256)?;
+                let is_kept = match self.placement.owns_item(&volume, item.as_ref()) {
+                    Some(owns) => owns,
+                    // The next pass of the placement lists the content.
+                    None if item.is_none() && self.roles.cell_copies() != CopyNumber::All => {
+                        return Ok(ReplicaState::Pending);
+                    }
+                    None => self.keep.keeps_all_objects(&volume),
+                };
+                self.content_state(
+                    &volume,
+                    self.objects.object_head(&volume, *sha256)?,
+                    is_kept,
+                )
+            }
+        };
+        claim.items.iter().map(state).collect()
+    }
+
+    /// Returns the item of a version. A replaced version has the owners of its successor.
+    pub(crate) fn item_of_version(
+        &self,
+        volume: &Volume,
+        path: &[u8],
+        head: &Oid,
+    ) -> VolumeResult<Option<StoredItem>> {
+        if !self.passes.is_active() {
+            return Ok(None);
+        }
+        if let Some(item) = self.keep.item_by_head(volume, head)? {
+            return Ok(Some(item));
+        }
+        let successor = VolumePath::new(path)
+            .ok()
+            .and_then(|path| self.placement.large_file_at(volume, &path));
+        successor.map_or(Ok(None), |head| self.keep.item_by_head(volume, &head))
+    }
+
+    fn object_state(
+        &self,
+        volume: &Arc<Volume>,
+        entry: &CatalogEntry,
+    ) -> VolumeResult<ReplicaState> {
+        let known = self.objects.catalog.entry(volume.name(), &entry.sha256);
+        Ok(
+            match known.filter(|known| known.supersedes_or_equals(entry)) {
+                None => ReplicaState::Pending,
+                Some(known) if known.fate == ObjectFate::Deleted => ReplicaState::Durable,
+                Some(_) => {
+                    let head = self.objects.object_head(volume, entry.sha256)?;
+                    self.content_state(volume, head, self.placement.keeps_object(volume, entry)?)?
+                }
+            },
+        )
+    }
+
+    /// Returns the state of large content, and requests content that is to be kept.
+    fn content_state(
+        &self,
+        volume: &Volume,
+        head: Option<Oid>,
+        is_kept: bool,
+    ) -> VolumeResult<ReplicaState> {
+        let Some(head) = head.filter(|head| is_kept || volume.is_retained(head)) else {
+            return Ok(match is_kept {
+                true => ReplicaState::Pending,
+                false => ReplicaState::NotKept,
+            });
+        };
+        if is_kept {
+            volume.unmark_cached(&[head])?;
+        }
+        let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
+        if is_complete {
+            volume.chunks()?.flush()?;
+            volume.mark_retained_unless_cached(&[head])?;
+        } else if is_kept {
+            // No scan asks for a version that a newer one has already replaced.
+            self.transfers.keep(volume.name(), vec![(head, None)]);
+        }
+        Ok(match (is_kept, is_complete) {
+            (true, true) => ReplicaState::Durable,
+            (true, false) => ReplicaState::Pending,
+            (false, true) => ReplicaState::Surplus,
+            (false, false) => ReplicaState::NotKept,
+        })
+    }
+
+    /// Returns this node's state of a path, with the writes that programs have finished.
+    pub(crate) async fn path_version(
+        self: &Arc<Self>,
+        volume: VolumeName,
+        path: VolumePath,
+    ) -> CommandResult<PathVersion> {
+        self.blocking(move |this| {
+            let found = this
+                .volumes
+                .get(&volume)
+                .map(|v| this.read_version(&v, &path));
+            let found = found.transpose().map_err(CommandError::failed)?;
+            Ok(PathVersion {
+                takes_writes: this.members.takes_writes(),
+                ..found.unwrap_or_default()
+            })
+        })
+        .await
+    }
+
+    fn read_version(&self, volume: &Volume, path: &VolumePath) -> PathResult<PathVersion> {
+        let source = (volume, self.volumes.history(volume));
+        let reader = PathReader::open(source, path, None, PathVisibility::Folder)?;
+        let entry = reader.find(path)?;
+        let is_complete = match &entry {
+            Some(it) if it.kind == FileKind::Large => {
+                volume.missing_chunks(&it.blob, 1)?.is_empty()
+            }
+            other => other.is_some(),
+        };
+        Ok(PathVersion {
+            heads: reader.view.head_dots(),
+            is_directory: entry.as_ref().is_some_and(|it| it.dir.is_some()),
+            tag: entry.map(|it| it.tag()),
+            is_complete,
+            takes_writes: false,
+        })
+    }
+}

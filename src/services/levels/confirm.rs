@@ -1,0 +1,348 @@
+//! Waits until a write is durable on as many nodes as its level asks for.
+//!
+//! The write spreads by ordinary replication. This file only asks every member, again and again,
+//! until the tally is satisfied or the deadline passes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::runtime::Handle;
+use tokio::time::{Duration, Instant, sleep, timeout_at};
+
+use super::counting::{ReplicaState, ReplicaTally};
+use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem, ReplicaQuery};
+use super::{LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, name_lacking};
+use crate::base::config::KeepPolicy;
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::interrupt;
+use crate::base::path::VolumePath;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::node::SyncObserver;
+use crate::control::wire::ReplicaReport;
+use crate::fs::by_path::PathResult;
+use crate::fs::history_tip;
+use crate::model::record::model::FileKind;
+use crate::network::peers::MemberInfo;
+use crate::services::blocking::Blocking;
+use crate::services::members::query::QueryFailure;
+use crate::services::objects::catalog::ObjectFate;
+use crate::services::roles::tags;
+use crate::volume::paths::ViewPathResolver;
+use crate::volume::view::View;
+use crate::volume::{ReplicaWaiter, Volume};
+
+/// Pause before a member is asked again whether it has become an owner.
+const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// What a confirmation has heard so far.
+struct ConfirmProgress {
+    tally: ReplicaTally,
+    reasons: BTreeMap<NodeId, &'static str>,
+}
+
+impl ConfirmProgress {
+    fn report(&self, level: ConsistencyLevel, members: &[MemberInfo]) -> ReplicaReport {
+        let (count, reached) = (
+            self.tally.count(),
+            self.tally.is_reached() || !level.waits(),
+        );
+        let reason = |node| {
+            let reason = self.reasons.get(&node).copied().unwrap_or(REASON_SILENT);
+            (!reached && self.tally.is_lacking(node)).then_some(reason)
+        };
+        ReplicaReport {
+            level,
+            reached,
+            durable: count.durable,
+            nodes: count.keepers,
+            required: count.required,
+            lacking: name_lacking(members, reason),
+        }
+    }
+}
+
+impl LevelService {
+    /// Returns the claim for a view and the large files at or below `path`. Blocking.
+    pub(crate) fn claim_for(
+        &self,
+        (volume, view): (&Volume, &View),
+        path: Option<&VolumePath>,
+    ) -> PathResult<ReplicaClaim> {
+        let snapshot = self
+            .volumes
+            .history(volume)
+            .current_snapshot(&history_tip(view));
+        let large = |path: &[u8], head| ReplicaItem::LargeFile {
+            path: path.to_vec(),
+            head,
+        };
+        let mut items = vec![ReplicaItem::Commits];
+        if let Some(path) = path {
+            match snapshot.find(path)? {
+                Some(it) if it.kind == FileKind::Large => {
+                    items = vec![large(path.as_bytes(), it.blob)];
+                }
+                Some(it) if it.kind == FileKind::Dir => {
+                    for file in volume.large_files_below(view, path.as_bytes())? {
+                        items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(ReplicaClaim {
+            volume: volume.name().clone(),
+            heads: view.head_dots(),
+            items,
+        })
+    }
+
+    /// Waits until every item of a claim has reached the level, or until the deadline. Reports the
+    /// item that has spread least.
+    pub(crate) async fn confirm(
+        self: &Arc<Self>,
+        claim: &ReplicaClaim,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        observer: Option<&SyncObserver>,
+    ) -> ReplicaReport {
+        let mut worst: Option<ReplicaReport> = None;
+        for items in claim.items.chunks(ITEMS_MAX) {
+            let part = ReplicaClaim {
+                volume: claim.volume.clone(),
+                heads: claim.heads.clone(),
+                items: items.to_vec(),
+            };
+            let report = self
+                .confirm_part(Arc::new(part), level, deadline, observer)
+                .await;
+            if !report.reached {
+                return report;
+            }
+            worst = worst
+                .filter(|it| it.durable <= report.durable)
+                .or(Some(report));
+        }
+        worst.unwrap_or_default()
+    }
+
+    async fn confirm_part(
+        self: &Arc<Self>,
+        claim: Arc<ReplicaClaim>,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        observer: Option<&SyncObserver>,
+    ) -> ReplicaReport {
+        let members = self.roles.hosts_of(&claim.volume);
+        let ids: Vec<NodeId> = members.iter().map(|member| member.node).collect();
+        let mut tally = ReplicaTally::new(level, &ids, claim.items.len());
+        // This node's own answer counts however short the timeout is.
+        let own = match claim.items.as_slice() {
+            [ReplicaItem::Commits] if !level.waits() => vec![ReplicaState::Durable],
+            _ => self.replica_states(&claim).await,
+        };
+        tally.record(self.members.id(), &own);
+        if !level.waits() {
+            let others = ids
+                .iter()
+                .filter(|node| **node != self.members.id())
+                .copied();
+            for (node, states) in self.assume_states(others.collect(), &claim).await {
+                tally.record(node, &states);
+            }
+        }
+        let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
+        let progress = Mutex::new(ConfirmProgress { tally, reasons });
+        let report = || lock(&progress).report(level, &members);
+        let mut asking: FuturesUnordered<_> = (ids.iter().filter(|_| level.waits()))
+            .map(|node| self.ask_until_durable(*node, &claim, &progress))
+            .collect();
+        let is_reached = || lock(&progress).tally.is_reached();
+        let waiting = async { while !is_reached() && asking.next().await.is_some() {} };
+        let observing = async {
+            while let Some(observer) = observer {
+                sleep(RETRY_DELAY).await;
+                observer.send_replace(Some(report()));
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = timeout_at(deadline, waiting) => report(),
+            never = observing => never,
+        }
+    }
+
+    /// Asks a member until it lacks nothing and cannot replace an owner, or until the level is reached.
+    async fn ask_until_durable(
+        self: &Arc<Self>,
+        node: NodeId,
+        claim: &Arc<ReplicaClaim>,
+        progress: &Mutex<ConfirmProgress>,
+    ) {
+        let query = ReplicaQuery::Confirm(ReplicaClaim::clone(claim));
+        let is_lacking = || lock(progress).tally.is_lacking(node);
+        let is_open = || {
+            let tally = &lock(progress).tally;
+            let may_own = self.passes.is_active() && tally.could_stand_in(node);
+            (tally.is_lacking(node) || may_own) && !tally.is_reached()
+        };
+        let mut is_assumed = false;
+        while is_open() {
+            let answer = match node == self.members.id() {
+                true => Ok(self.replica_states(claim).await),
+                false => self.members.query::<Vec<ReplicaState>>(node, &query).await,
+            };
+            let states = match &answer {
+                Ok(states) => Some(states.clone()),
+                Err(_) if std::mem::replace(&mut is_assumed, true) => None,
+                Err(_) => self.assume_states(vec![node], claim).await.remove(&node),
+            };
+            {
+                let mut progress = lock(progress);
+                progress.tally.record(node, &states.unwrap_or_default());
+                let reason = answer.as_ref().err().copied().map(QueryFailure::reason);
+                (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
+            }
+            match (is_open(), is_lacking()) {
+                (true, false) => sleep(OWNER_RECHECK_DELAY).await,
+                (true, true) if answer.is_err() => sleep(RETRY_DELAY).await,
+                _ => {}
+            }
+        }
+    }
+
+    /// Judges by the layout, or else by their gossiped `--keep` and tags, which items members are to
+    /// keep, for members that are not asked or cannot answer. Their pins are unknown.
+    async fn assume_states(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        claim: &Arc<ReplicaClaim>,
+    ) -> BTreeMap<NodeId, Vec<ReplicaState>> {
+        if (claim.items.iter()).all(|item| matches!(item, ReplicaItem::Commits)) {
+            return BTreeMap::new();
+        }
+        let claim = claim.clone();
+        let assumed = self.blocking(move |this| {
+            let volume = this.volumes.require(Some(claim.volume.clone()))?;
+            let (gossip, view) = (this.members.require_peers()?.states(), volume.view());
+            let mut paths = ViewPathResolver::new(&volume, &view);
+            let owners = this.owners_of_items(&volume, &claim.items)?;
+            let mut assumed = BTreeMap::new();
+            for node in nodes {
+                let gossiped = |key| gossip.get(&node).and_then(|state| state.get(key));
+                let policy = gossiped(tags::KEY_KEEPS);
+                let is = |wanted: KeepPolicy| policy == Some(&wanted.to_string());
+                let own_tags = tags::parse(gossiped(tags::KEY).map_or("", String::as_str));
+                let mut keeps = |item: &ReplicaItem| match item {
+                    ReplicaItem::Commits => true,
+                    ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => true,
+                    ReplicaItem::LargeFile { path, .. } if is(KeepPolicy::Tagged) => {
+                        let wanted = paths.attribute(path, "keep").ok().flatten();
+                        let wanted = tags::parse(&wanted.unwrap_or_default());
+                        wanted.iter().any(|tag| own_tags.contains(tag))
+                    }
+                    _ => ![KeepPolicy::Pinned, KeepPolicy::Tagged, KeepPolicy::None]
+                        .into_iter()
+                        .any(is),
+                };
+                let state = |(item, owners): (_, &Option<Vec<NodeId>>)| match owners
+                    .as_ref()
+                    .map_or_else(|| keeps(item), |it| it.contains(&node))
+                {
+                    true => ReplicaState::Pending,
+                    false => ReplicaState::NotKept,
+                };
+                assumed.insert(node, claim.items.iter().zip(&owners).map(state).collect());
+            }
+            Ok(assumed)
+        });
+        assumed.await.unwrap_or_default()
+    }
+
+    /// Returns the owners of each item that has a number of copies. Blocking.
+    fn owners_of_items(
+        &self,
+        volume: &Arc<Volume>,
+        items: &[ReplicaItem],
+    ) -> CommandResult<Vec<Option<Vec<NodeId>>>> {
+        if !self.passes.is_active() {
+            return Ok(vec![None; items.len()]);
+        }
+        let cell = self.placement.cell_snapshot()?;
+        let placement = self.placement.volume_placement(&cell, volume.name());
+        let owners = |item: &ReplicaItem| {
+            let item = match item {
+                ReplicaItem::Commits => Ok(None),
+                ReplicaItem::LargeFile { path, head } => self.item_of_version(volume, path, head),
+                ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => Ok(None),
+                ReplicaItem::Object(entry) => self.keep.item_by_sha256(volume, entry.sha256),
+                ReplicaItem::LfsFile(sha256) => self.keep.item_by_sha256(volume, *sha256),
+            };
+            Ok(item
+                .map_err(CommandError::failed)?
+                .and_then(|it| placement.owners_of(&it)))
+        };
+        items.iter().map(owners).collect()
+    }
+
+    /// Refuses a level that asks for more nodes than the cell has.
+    pub(crate) fn check_level(&self, level: ConsistencyLevel) -> CommandResult<()> {
+        let ConsistencyLevel::Count(count) = level else {
+            return Ok(());
+        };
+        let members = self.members.current().len();
+        if usize::from(count) <= members {
+            return Ok(());
+        }
+        let what = format!("the level asks for {count} nodes, but the cell has {members}");
+        Err(CommandError::usage(what)
+            .hint("use quorum, all or a smaller number; `cellfs members` lists the nodes"))
+    }
+}
+
+/// Lets a volume's `fsync` wait for other nodes.
+pub(crate) struct SyncWaiter {
+    pub(crate) levels: Weak<LevelService>,
+    pub(crate) volume: VolumeName,
+    pub(crate) runtime: Handle,
+}
+
+impl ReplicaWaiter for SyncWaiter {
+    fn wait(
+        &self,
+        file: Option<&VolumePath>,
+        level: ConsistencyLevel,
+        deadline: std::time::Instant,
+    ) -> Result<(), String> {
+        const STOPPING: &str = "the node is shutting down";
+        let levels = self.levels.upgrade().ok_or(STOPPING)?;
+        let volume = levels.volumes.get(&self.volume).ok_or(STOPPING)?;
+        let claim = levels.claim_for((&volume, &volume.view()), file);
+        let claim = claim.map_err(|error| error.to_string())?;
+        let (done, wait) = std::sync::mpsc::sync_channel(1);
+        let task = self.runtime.spawn(async move {
+            let confirmed = levels.confirm(&claim, level, deadline.into(), None);
+            // The program may have been killed meanwhile.
+            let _ = done.send(levels.stop.run_until_cancelled(confirmed).await);
+        });
+        let left = deadline.saturating_duration_since(std::time::Instant::now());
+        let report = interrupt::recv_timeout(&wait, left + RETRY_DELAY * 20);
+        task.abort();
+        match report
+            .ok()
+            .flatten()
+            .ok_or("the wait for other nodes was interrupted")?
+        {
+            report if report.reached => Ok(()),
+            report => Err(format!(
+                "level={level}: {}; {}",
+                report.describe_shortfall(),
+                report.describe_lacking()
+            )),
+        }
+    }
+}

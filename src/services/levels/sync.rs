@@ -1,0 +1,87 @@
+//! Serves `cellfs sync`: finds what a path stands for, and waits until that has reached its level.
+//!
+//! Threads: the runtime, with disk access on blocking threads.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::LevelService;
+use super::wire::{ReplicaClaim, ReplicaItem};
+use crate::base::path::VolumePath;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::node::SyncObserver;
+use crate::control::wire::{ReplicaReport, SyncRequest};
+use crate::fs::history_tip;
+use crate::model::history::HistoryError;
+use crate::services::blocking::Blocking;
+use crate::services::inventory;
+use crate::services::objects::catalog::ObjectFate;
+use crate::services::volumes::local_paths;
+use crate::volume::Volume;
+
+/// Commits everything that programs have written, and waits for the level.
+pub(crate) async fn run(
+    service: &Arc<LevelService>,
+    what: SyncRequest,
+    observer: &SyncObserver,
+) -> CommandResult<ReplicaReport> {
+    let deadline = Instant::now() + what.demand.timeout;
+    let volume = service.volumes.require(what.of.volume)?;
+    service.check_level(what.demand.level)?;
+    let claim = service.blocking(move |service| list_writes(service, &volume, &what.of.path));
+    let (claim, level) = (claim.await?, what.demand.level);
+    Ok(service
+        .confirm(&claim, level, deadline, Some(observer))
+        .await)
+}
+
+/// Blocking.
+fn list_writes(
+    service: &LevelService,
+    volume: &Arc<Volume>,
+    path: &VolumePath,
+) -> CommandResult<ReplicaClaim> {
+    volume.flush_path(path).map_err(|error| {
+        CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
+    })?;
+    // The refs come first, so that the heads of the claim include the pushes that name the content.
+    let pathless = match path.is_root() {
+        true => inventory::list_pathless_writes(&service.inventory, volume)
+            .map_err(CommandError::failed)?,
+        false => require_replicated(service, volume, path).map(|()| Vec::new())?,
+    };
+    let claim = service.claim_for((volume, &volume.view()), Some(path));
+    let mut claim = claim.map_err(CommandError::failed)?;
+    for item in pathless {
+        match item.object {
+            Some(_) if service.members.is_read_only => {}
+            Some(mut entry) => {
+                // This makes a node of release 0.1.0 fetch the content too.
+                entry.fate = ObjectFate::Replicated;
+                claim.items.push(ReplicaItem::Object(entry));
+            }
+            None => claim.items.push(ReplicaItem::LfsFile(item.sha256.0)),
+        }
+    }
+    Ok(claim)
+}
+
+/// Fails unless other nodes are to get the path, or its deletion. Blocking.
+fn require_replicated(
+    service: &LevelService,
+    volume: &Volume,
+    path: &VolumePath,
+) -> CommandResult<()> {
+    if let Some(local) = local_paths::local_ancestor(volume, path)? {
+        let what = format!("{path} is local: it stays on this node, and has no second copy");
+        return Err(CommandError::failed(what).hint(format!(
+            "to share it, move it to a name that .cellfsignore does not list; see: cellfs why {}",
+            local.for_shell()
+        )));
+    }
+    match (service.volumes.history(volume)).file_log(&history_tip(&volume.view()), path, 0) {
+        Ok(_) | Err(HistoryError::NotFile(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,152 @@
+//! Asks members for their version of a path: before a read, and for `cellfs locate`.
+//!
+//! A member's version needs no comparison with others. Once this node's view contains the member's
+//! heads, the ordinary merge shows the newest version.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::counting::rank_owners;
+use super::wire::{PathVersion, ReplicaQuery};
+use super::{LevelService, REASON_SILENT, RETRY_DELAY, name_lacking};
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::sync::lock;
+use crate::base::timeouts;
+use crate::control::failure::CommandResult;
+use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
+use crate::network::peers::{MemberInfo, limit_silence};
+use crate::services::blocking::Blocking;
+use crate::services::members::query::QueryFailure;
+
+impl LevelService {
+    /// Brings the versions that `level` members have of a path into this node's view.
+    pub(crate) async fn catch_up(
+        self: &Arc<Self>,
+        (volume, path): (&VolumeName, &VolumePath),
+        level: ConsistencyLevel,
+        deadline: Instant,
+    ) -> CommandResult<ReplicaReport> {
+        let own = &self.path_version(volume.clone(), path.clone()).await?;
+        let query = &ReplicaQuery::Version {
+            volume: volume.clone(),
+            path: path.as_bytes().to_vec(),
+        };
+        let catch_up_with = |peer| async move {
+            let theirs: PathVersion = self.members.query(peer, query).await?;
+            // With equal versions, the member's other commits do not concern this read.
+            if theirs.tag == own.tag && !own.is_directory || theirs.heads.is_empty() {
+                return Ok(());
+            }
+            let has_arrived = || async {
+                let view = self.volumes.get(volume)?.view();
+                view.contains(&theirs.heads).then_some(())
+            };
+            while self.volumes.check_or_wait(has_arrived()).await.is_none() {}
+            Ok(())
+        };
+        Ok(self
+            .with_enough_members(
+                self.roles.hosts_of(volume),
+                (level, deadline),
+                catch_up_with,
+            )
+            .await)
+    }
+
+    /// Runs `attempt` for the other `members` until enough attempts have succeeded. This node, if
+    /// listed, counts as the first success.
+    pub(crate) async fn with_enough_members<F: Future<Output = Result<(), QueryFailure>>>(
+        &self,
+        members: Vec<MemberInfo>,
+        (level, deadline): (ConsistencyLevel, Instant),
+        attempt: impl Fn(NodeId) -> F,
+    ) -> ReplicaReport {
+        let others = members
+            .iter()
+            .map(|it| it.node)
+            .filter(|it| *it != self.members.id());
+        let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
+        let (nodes, open, attempt) = (members.len().max(1), &Mutex::new(open), &attempt);
+        let repeat = |node| async move {
+            while let Err(failure) = attempt(node).await {
+                lock(open).insert(node, failure.reason());
+                sleep(RETRY_DELAY).await;
+            }
+            lock(open).remove(&node);
+        };
+        let mut attempts: FuturesUnordered<_> = others.map(repeat).collect();
+        let (required, answered) = (level.required(nodes), || nodes - lock(open).len());
+        let waiting = async { while answered() < required && attempts.next().await.is_some() {} };
+        let _reported = timeout_at(deadline, waiting).await;
+        let reached = answered() >= required;
+        let reason = |node| lock(open).get(&node).copied().filter(|_| !reached);
+        ReplicaReport {
+            level,
+            reached,
+            durable: answered(),
+            nodes,
+            required,
+            lacking: name_lacking(&members, reason),
+        }
+    }
+
+    /// Returns the owner of a path, and the version on each member.
+    pub(crate) async fn locate(
+        self: &Arc<Self>,
+        volume: &VolumeName,
+        path: &VolumePath,
+    ) -> CommandResult<LocateReport> {
+        let members = self.roles.hosts_of(volume).into_iter();
+        let mut names: BTreeMap<_, _> = members.map(|it| (it.node, it.name)).collect();
+        let ranked = rank_owners(volume, path.as_bytes(), names.keys().copied().collect());
+        let own = &self.path_version(volume.clone(), path.clone()).await?;
+        let query = &ReplicaQuery::Version {
+            volume: volume.clone(),
+            path: path.as_bytes().to_vec(),
+        };
+        let ask = |node: NodeId| async move {
+            if node == self.members.id() {
+                return Some(own.clone());
+            }
+            let answer = limit_silence(timeouts::PROMPT_ANSWER, self.members.query(node, query));
+            answer.await.ok()?.ok()
+        };
+        let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;
+        self.placement.refresh_claims().await;
+        let (name, file) = (volume.clone(), path.clone());
+        let placement = self.blocking(move |this| {
+            let volume = this.volumes.get(&name).filter(|_| this.passes.is_active());
+            let found = volume.and_then(|it| Some((this.placement.large_file_at(&it, &file)?, it)));
+            found.map_or(Ok(None), |(head, volume)| {
+                this.placement.placement_of(&volume, &head)
+            })
+        });
+        let mut report = LocateReport {
+            placement: placement.await?,
+            path: path.clone(),
+            ..LocateReport::default()
+        };
+        for (node, answer) in ranked.into_iter().zip(answers) {
+            let id = node.to_string();
+            if answer.as_ref().is_some_and(|it| it.takes_writes) {
+                report.owner.get_or_insert_with(|| id.clone());
+            }
+            if answer.as_ref().is_some_and(|it| it.is_complete) {
+                report.holders.push(id.clone());
+            }
+            report.nodes.push(LocatedVersion {
+                node: id,
+                name: names.remove(&node).unwrap_or_default(),
+                reachable: answer.is_some(),
+                version: answer.and_then(|it| it.tag),
+            });
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,211 @@
+//! This node's place in the cell: its key, what it may write, and the other members.
+//!
+//! The lowest service. [`reconnect`] applies `--join` on a member, and [`state_keys`] names what
+//! members gossip about themselves. Threads: any.
+
+pub(crate) mod commands;
+pub(crate) mod join_target;
+pub(crate) mod query;
+pub(crate) mod reconnect;
+pub(crate) mod state_keys;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::state_keys::SETTINGS_KEY;
+use crate::base::config::NodeOptions;
+use crate::base::id::NodeId;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers;
+use crate::network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
+
+/// The cell's members as this node knows them.
+pub(crate) struct MemberService {
+    options: Arc<NodeOptions>,
+    stop: CancellationToken,
+    pub(crate) key: NodeKey,
+    /// Whether the node joined with a read-only ticket. Fixed while the node runs.
+    pub(crate) is_read_only: bool,
+    /// Empty while the node starts, and in unit tests.
+    peers: OnceLock<Arc<PeerNetwork>>,
+    is_leaving: AtomicBool,
+    /// Stops the task that retries the addresses of `--join` when it is replaced.
+    reconnecting: Mutex<Option<DropGuard>>,
+}
+
+impl MemberService {
+    pub(crate) fn new(
+        options: Arc<NodeOptions>,
+        stop: CancellationToken,
+        key: NodeKey,
+        is_read_only: bool,
+    ) -> Self {
+        Self {
+            options,
+            stop,
+            key,
+            is_read_only,
+            peers: OnceLock::new(),
+            is_leaving: AtomicBool::new(false),
+            reconnecting: Mutex::default(),
+        }
+    }
+
+    /// Takes the peer network once it runs.
+    pub(crate) fn connect(&self, peers: Arc<PeerNetwork>) {
+        self.peers.get_or_init(|| peers);
+    }
+
+    /// Returns whether the node is in the last step of leaving the cell, which refuses new writes.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_leaving(&self, is_leaving: bool) {
+        self.is_leaving.store(is_leaving, Ordering::SeqCst);
+    }
+
+    /// Returns whether clients may write through this node.
+    pub(crate) fn takes_writes(&self) -> bool {
+        !(self.options.read_only || self.is_read_only || self.is_leaving())
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.key.node()
+    }
+
+    pub(crate) fn peers(&self) -> Option<&Arc<PeerNetwork>> {
+        self.peers.get()
+    }
+
+    pub(crate) fn require_peers(&self) -> CommandResult<&Arc<PeerNetwork>> {
+        self.peers()
+            .ok_or_else(|| CommandError::failed("the node is still starting"))
+    }
+
+    /// Returns the current members, including this node.
+    pub(crate) fn current(&self) -> Vec<MemberInfo> {
+        let mut members = self.peers().map(|p| p.members()).unwrap_or_default();
+        members.retain(|member| {
+            use MemberState::{Alive, Unreachable, Us};
+            matches!(member.state, Us | Alive | Unreachable)
+        });
+        members
+    }
+
+    /// Returns the current members except this node.
+    pub(crate) fn others(&self) -> Vec<MemberInfo> {
+        let mut members = self.current();
+        members.retain(|member| member.state != MemberState::Us);
+        members
+    }
+
+    pub(crate) fn connected(&self) -> Vec<NodeId> {
+        let connected = self.peers().map(|p| p.connected()).unwrap_or_default();
+        connected.into_iter().map(|(node, _)| node).collect()
+    }
+
+    /// Returns a member's name, or the short id of an unknown node.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        let found = self.peers().and_then(|p| {
+            let all = p.members().into_iter();
+            all.into_iter().find(|m| m.node == node).map(|m| m.name)
+        });
+        found.unwrap_or_else(|| node.short())
+    }
+
+    /// Returns a map from node id to node name.
+    pub(crate) fn names(&self) -> BTreeMap<String, String> {
+        let all = self.peers().map(|p| p.members()).unwrap_or_default();
+        all.into_iter()
+            .filter(|m| !m.name.is_empty())
+            .map(|m| (m.node.to_string(), m.name))
+            .collect()
+    }
+
+    pub(crate) fn may_write(&self, peer: NodeId) -> bool {
+        self.peers().is_some_and(|peers| peers.may_write(peer))
+    }
+
+    /// Fails on a read-only member.
+    pub(crate) fn refuse_if_read_only(&self) -> CommandResult<()> {
+        match self.is_read_only {
+            true => Err(PeersError::ReadOnlyMember.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails unless the other members accept changes from this node.
+    pub(crate) fn require_writer(&self) -> CommandResult<()> {
+        self.refuse_if_read_only()?;
+        if self.require_peers()?.may_write(self.id()) {
+            return Ok(());
+        }
+        Err(
+            CommandError::refused("this node is no longer a member of the cell")
+                .hint("run the command on a member"),
+        )
+    }
+
+    /// Whether a member is known to run a release without settings and read-only members.
+    pub(crate) fn predates_settings(&self, node: NodeId) -> bool {
+        self.peers()
+            .is_some_and(|p| p.has_state(node) && p.state_value(node, SETTINGS_KEY).is_none())
+    }
+
+    /// Returns whether a member runs release 0.1.0, which knows no questions about content.
+    pub(crate) fn predates_inventory(&self, peer: NodeId) -> bool {
+        let mut members = self.current().into_iter();
+        members.any(|it| it.node == peer && it.version.as_deref() == Some("0.1.0"))
+    }
+
+    /// Returns the free and the total bytes of the disk with the state directory. Blocking.
+    pub(crate) fn measure_disk(&self) -> io::Result<(u64, u64)> {
+        let disk = rustix::fs::statvfs(self.options.state.as_path())?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+    }
+
+    pub(crate) fn has_connected_peers(&self) -> bool {
+        (self.peers()).is_some_and(|peers| !peers.connected().is_empty())
+    }
+}
+
+/// Finds a member by id, id prefix or name.
+pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> {
+    let mut all = p.members();
+    // A machine that rejoined with a new key shares its name with its former entry.
+    let is_former = |m: &peers::MemberInfo| m.state == MemberState::Forgotten;
+    if all.iter().any(|m| m.name == text && !is_former(m)) {
+        all.retain(|m| !is_former(m));
+    }
+    let hits: Vec<NodeId> = all
+        .iter()
+        .filter(|m| m.name == text || (text.len() >= 4 && m.node.to_string().starts_with(text)))
+        .map(|m| m.node)
+        .collect();
+    match hits.as_slice() {
+        [one] => Ok(*one),
+        [] => {
+            Err(CommandError::failed(format!("no member is called {text}")).hint("cellfs members"))
+        }
+        _ => Err(
+            CommandError::failed(format!("several members match {text}"))
+                .hint("give more of the node's id: cellfs members"),
+        ),
+    }
+}
+
+impl From<PeersError> for CommandError {
+    fn from(e: PeersError) -> Self {
+        match e {
+            PeersError::Refused(r) => Self::refused(r),
+            PeersError::CellEnded(_) | PeersError::ReadOnlyMember => Self::refused(e),
+            e => Self::failed(e),
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Handles `--join` on a node that is already a member: the values are addresses of other members.
+//!
+//! The node's certificate admits it, so no ticket is spent, and an expired ticket works too. A
+//! member must be able to start offline, so unreachable addresses are retried by a background
+//! task. Only a refusal that waiting cannot cure fails the command.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use super::MemberService;
+use super::join_target::JoinTarget;
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::{
+    MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info,
+};
+
+/// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The pause grows further for a member that stays away, which its own dialler looks for too.
+const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
+
+/// One node to contact.
+#[derive(Clone)]
+enum ContactAddress {
+    Node(NodeAddr),
+    /// Resolved at each attempt, because the name may point to a new address.
+    Host(String),
+}
+
+impl MemberService {
+    /// Contacts the members that `join` names, and returns notes for the user.
+    pub(crate) async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
+        let peers = self.require_peers()?;
+        let (targets, failures) = JoinTarget::parse_all(join);
+        if targets
+            .iter()
+            .filter_map(JoinTarget::ticket)
+            .any(|t| t.cell != peers.cell())
+        {
+            return Err(self.other_cell_failure());
+        }
+        let mut notes: Vec<String> = failures.into_iter().map(|f| f.what).collect();
+        let addresses = contact_addresses(targets);
+        self.retry_in_background(peers, addresses.clone());
+        let mut attempts: FuturesUnordered<_> =
+            addresses.iter().map(|a| contact(peers, a)).collect();
+        let mut errors = Vec::new();
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Ok(node) if node == peers.node() => {}
+                Ok(node) => {
+                    notes.push(format!(
+                        "this node is already a member; connected to node {}",
+                        node.short()
+                    ));
+                    return Ok(notes);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        for error in errors {
+            match error {
+                // An old address in the configuration must not stop a node that has found its cell.
+                PeersError::Refused(PeerRefusal::OtherCell) if peers.connected().is_empty() => {
+                    return Err(self.other_cell_failure());
+                }
+                PeersError::Refused(
+                    why @ (PeerRefusal::Forgotten
+                    | PeerRefusal::VoidCertificate
+                    | PeerRefusal::Left),
+                ) => {
+                    return Err(CommandError::refused(why).hint(format!(
+                        "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
+                        self.options.state.as_path().display()
+                    )));
+                }
+                _ => notes.push(format!(
+                    "this node is already a member and retries in the background: {error}"
+                )),
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Warns in `cellfs status` about members that refuse this node, once for each reason.
+    pub(crate) fn refusal_warnings(&self) -> Vec<String> {
+        let mut refusals: Vec<_> = self
+            .peers()
+            .into_iter()
+            .flat_map(|p| p.refusals())
+            .collect();
+        refusals.sort_by_cached_key(|(_, why)| why.to_string());
+        refusals.dedup_by(|a, b| a.1 == b.1);
+        refusals
+            .iter()
+            // `read_only_warnings` explains these refusals.
+            .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
+            .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
+            .collect()
+    }
+
+    fn other_cell_failure(&self) -> CommandError {
+        CommandError::failed(format!(
+            "--join names another cell than the one in {}",
+            self.options.state.as_path().display()
+        ))
+        .hint("use another state directory with --state DIR, or first run `cellfs leave`")
+    }
+
+    /// Replaces the background task, so that repeated commands do not add up.
+    fn retry_in_background(&self, peers: &Arc<PeerNetwork>, addresses: Vec<ContactAddress>) {
+        let (peers, stop) = (peers.clone(), self.stop.child_token());
+        let guard = stop.clone().drop_guard();
+        *lock(&self.reconnecting) = Some(guard);
+        tokio::spawn(async move {
+            let retries =
+                futures::future::join_all(addresses.iter().map(|a| keep_contact(&peers, a)));
+            stop.run_until_cancelled(retries).await;
+        });
+    }
+}
+
+fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
+    let mut addresses = Vec::new();
+    for target in targets {
+        match target {
+            JoinTarget::Ticket(ticket) => {
+                addresses.extend(ticket.nodes.into_iter().map(ContactAddress::Node));
+            }
+            JoinTarget::Host(host) => addresses.push(ContactAddress::Host(host)),
+        }
+    }
+    addresses
+}
+
+/// Connects to the node at an address and returns its id, which can be this node's own id.
+async fn contact(peers: &PeerNetwork, address: &ContactAddress) -> Result<NodeId, PeersError> {
+    let to = match address {
+        ContactAddress::Node(to) => to.clone(),
+        ContactAddress::Host(host) => {
+            let found = fetch_node_info(host, timeouts::DIAL).await?;
+            NodeAddr {
+                node: found.node,
+                addrs: found.addrs,
+            }
+        }
+    };
+    if to.node != peers.node() {
+        peers.connect(&to).await?;
+    }
+    Ok(to.node)
+}
+
+/// Contacts an address whenever the member that may be there has no connection.
+async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
+    let mut expected = match address {
+        ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
+        ContactAddress::Host(_) => None,
+    };
+    let (mut pause, mut missing_since) = (RETRY_PAUSE_MIN, None);
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+        let is_missing = match expected {
+            Some(node) => {
+                peers.is_member(node) && peers.connected().iter().all(|(n, _)| *n != node)
+            }
+            None => peers.members().iter().any(|m| {
+                !m.connected && matches!(m.state, MemberState::Alive | MemberState::Unreachable)
+            }),
+        };
+        missing_since = missing_since.filter(|_| is_missing);
+        if is_missing && !peers.is_paused() {
+            let missing_for = missing_since.get_or_insert_with(Instant::now).elapsed();
+            pause = pause.max((missing_for / 10).min(ABSENT_PAUSE_MAX));
+            match contact(peers, address).await {
+                Ok(node) if node == peers.node() => return,
+                Ok(node) => expected = Some(node),
+                Err(error) => tracing::debug!(%error, "an address of --join does not answer"),
+            }
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Keeps a member from cutting past a mirror that its plan does not account for.
+//!
+//! A member of this release stops at the mirrors that it knows. It therefore gets the settings
+//! before it gets a consent, and checks afterwards that its mirrors are still those of its plan.
+//! Release 0.1.0 ignores mirrors, so the asked node checks the point for it. Threads: the runtime.
+
+use std::sync::Arc;
+
+use super::{MirrorService, STOPS_CUTS, positions};
+use crate::base::clock;
+use crate::base::id::{NodeId, VolumeName};
+use crate::control::failure::CommandError;
+use crate::services::blocking::Blocking;
+use crate::services::members::state_keys::{ABLE_KEY, MIRROR_PREFIX};
+use crate::services::settings;
+use crate::services::settings::map::CellSettings;
+use crate::volume::gaps::HistoryRule;
+
+/// Returns whether the mirrors allow `asker` to cut at the commit with the stamp `point_ms`.
+pub(crate) async fn allows_cut(
+    service: &Arc<MirrorService>,
+    asker: NodeId,
+    (volume, rule): (&VolumeName, HistoryRule),
+    point_ms: u64,
+) -> bool {
+    let Some(peers) = service
+        .members
+        .peers()
+        .filter(|_| service.has_mirror(volume))
+    else {
+        return true;
+    };
+    if service.gossiped(asker, ABLE_KEY).as_deref() == Some(STOPS_CUTS) {
+        let offered = settings::offer(peers, asker, &service.settings.current()).await;
+        return offered.unwrap_or(false);
+    }
+    let Some(volume) = service.volumes.get(volume) else {
+        return false;
+    };
+    let plan = service.blocking(move |service| {
+        let mirrors = positions::list(service, volume.name());
+        let plan = volume.plan_cut(&rule, clock::now_ms(), &mirrors);
+        plan.map_err(CommandError::failed)
+    });
+    plan.await.is_ok_and(|plan| {
+        let mut allowed = plan.cut.points.iter();
+        plan.held_by.is_empty() || allowed.any(|it| point_ms <= it.stamp.hlc.wall_ms())
+    })
+}
+
+/// Returns why a plan is void, if the mirrors have changed since the settings were `planned`.
+pub(crate) fn find_change(service: &MirrorService, planned: &CellSettings) -> Option<String> {
+    let current = service.settings.current();
+    let is_same = current.list(MIRROR_PREFIX).eq(planned.list(MIRROR_PREFIX));
+    (!is_same).then(|| "a mirror has changed while the cut was planned; try again".to_owned())
+}

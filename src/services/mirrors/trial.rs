@@ -1,0 +1,57 @@
+//! Awaits the first round of a mirror that was added to a volume with a cut history.
+//!
+//! Only the server knows whether it takes such a history, so `mirror add` tries before it answers.
+//! Threads: the runtime.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::cut::{CUT_CAUSE, is_caused_by_cut};
+use super::{ConfiguredMirror, MirrorService};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::MirrorChange;
+use crate::services::blocking::Blocking;
+
+/// A round that takes longer goes on, and the command says what may come of it.
+const ROUND_WAIT: Duration = Duration::from_secs(15);
+const ROUND_POLL: Duration = Duration::from_millis(50);
+
+/// Adds to `change` what a cut means for the mirror.
+///
+/// # Errors
+/// Fails if the cut stops a new mirror. The mirror is then removed, because it would hold back
+/// every later cut.
+pub(crate) async fn check_against_cut(
+    service: &Arc<MirrorService>,
+    mirror: &ConfiguredMirror,
+    is_new: bool,
+    change: &mut MirrorChange,
+) -> CommandResult<()> {
+    let volume = service.volumes.get(&mirror.setting.volume);
+    let gaps = service.blocking(move |_| Ok(volume.and_then(|it| it.gaps().ok())));
+    if gaps.await?.is_none_or(|it| it.points.is_empty()) {
+        return Ok(());
+    }
+    let deadline = Instant::now() + ROUND_WAIT;
+    while change.mirror.state == "waiting" && Instant::now() < deadline {
+        sleep(ROUND_POLL).await;
+        change.mirror = service.mirror_status(mirror);
+    }
+    change.note = match &change.mirror.message {
+        _ if change.mirror.state == "ok" => None,
+        Some(why) if is_caused_by_cut(why) && is_new => {
+            service.store_mirror(mirror, None).await?;
+            return Err(CommandError::failed(format!(
+                "the mirror was not added: {why}"
+            )));
+        }
+        Some(why) if is_caused_by_cut(why) => Some(format!("the mirror fails: {why}")),
+        _ => Some(format!(
+            "no round has succeeded yet, and {CUT_CAUSE}. The mirror works only if the server has \
+             a commit from after the cut, or accepts a shallow history. See: cellfs mirror list"
+        )),
+    };
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! Serves single chunks of large files to `cellfs export`, and fetches them if necessary.
+//!
+//! Invariant: a served chunk is verified, even if a container has it. All functions block.
+
+use std::time::{Duration, Instant};
+
+use data_encoding::BASE64;
+
+use super::ObjectService;
+use crate::base::id::Oid;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::ChunkReadRequest;
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::manifest;
+use crate::storage::chunk::manifest::PositionedChunk;
+use crate::storage::chunk::store::ChunkError;
+use crate::storage::git::objects::{ObjectError, ObjectStore};
+use crate::volume::error::VolumeError;
+use crate::volume::{Volume, VolumeResult};
+
+/// In base64, this many bytes fit into one line of the control socket.
+const ANSWER_BYTES_MAX: usize = 700 << 10;
+/// The bytes of one fetch. The requests for the following chunks then need no round trip.
+const FETCH_BYTES: u64 = 4 << 20;
+/// How long a node without connections waits for one, because it may have just started.
+const CONNECT_WAIT: Duration = Duration::from_secs(10);
+/// Eviction can remove a fetched chunk before the read.
+const FETCHES_MAX: usize = 3;
+
+/// Answers a [`ChunkReadRequest`].
+pub(crate) fn read(service: &ObjectService, request: ChunkReadRequest) -> CommandResult<String> {
+    let volume = service.volumes.require(Some(request.volume))?;
+    let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
+    (volume.check_readable(FileKind::Large, head)).map_err(CommandError::failed)?;
+    let _hold = volume.hold_content(head);
+    let place = find_chunk(&volume, head, request.offset).map_err(CommandError::failed)?;
+    let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
+    let (chunks, mut fetches) = (volume.chunks().map_err(CommandError::failed)?, 0);
+    let bytes = loop {
+        match chunks.read(&place.chunk.id) {
+            Ok(Some(bytes)) => break bytes,
+            Ok(None) | Err(ChunkError::Damaged(_)) if fetches < FETCHES_MAX => fetches += 1,
+            Ok(None) => return Err(CommandError::failed("the cache drops the fetched content")),
+            Err(error) => return Err(CommandError::failed(error)),
+        }
+        require_connection(service, request.waits_for_peers)?;
+        let len = volume
+            .manifest_head(&head)
+            .map_err(CommandError::failed)?
+            .len;
+        let range = place.at..len.min(place.at + FETCH_BYTES);
+        (volume.fetch_range(&head, range)).map_err(CommandError::failed)?;
+    };
+    let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
+    let rest = bytes.get(skipped..).unwrap_or_default();
+    Ok(BASE64.encode(rest.get(..ANSWER_BYTES_MAX).unwrap_or(rest)))
+}
+
+fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<PositionedChunk>> {
+    let mut load = |id: &Oid, _| {
+        let object = volume.repo().find(id)?;
+        object.map(|it| it.data).ok_or(ObjectError::Missing(*id))
+    };
+    manifest::chunk_at(&volume.manifest_head(&head)?, offset, &mut load).map_err(VolumeError::from)
+}
+
+/// Spares an export the timeout of a fetch for each file while the node is alone.
+fn require_connection(service: &ObjectService, waits: bool) -> CommandResult<()> {
+    let peers = service.members.require_peers()?;
+    let began = Instant::now();
+    while peers.connected().is_empty() {
+        if !waits || began.elapsed() > CONNECT_WAIT || service.members.current().len() < 2 {
+            return Err(CommandError::failed("no other node is connected"));
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}

@@ -1,0 +1,429 @@
+//! Fetches the git objects of announced heads from a peer.
+//!
+//! A peer sends only the heads that it has, because no single peer may have every concurrent head.
+//! An interrupted fetch is finished first, even if newer heads are wanted by now.
+//! Invariant: received objects stay in quarantine until the closure is complete and every head
+//! matches its signed announcement.
+
+use std::io;
+use std::io::Read;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio_util::io::SyncIoBridge;
+
+use super::ReplicationService;
+use super::fetch_handle::{FetchHandle, FetchReader};
+use super::segments::SegmentReader;
+use crate::base::id::{Oid, VolumeName};
+use crate::base::stamp::Dot;
+use crate::network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
+use crate::network::replicator::machine::WantedHead;
+use crate::network::replicator::stream::spool::{FetchSpool, SpooledFetch};
+use crate::network::replicator::stream::{StreamError, StreamHeader, spool};
+use crate::network::replicator::{HeadAnnouncement, exchange, stream};
+use crate::services::blocking::Blocking;
+use crate::services::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
+use crate::storage::git::incoming;
+use crate::storage::git::incoming::{IncomingError, QuarantinedPack};
+use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
+use crate::volume::Volume;
+use crate::volume::chain::CommitStorage;
+use crate::volume::error::VolumeError;
+
+/// Why a fetch failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("connection: {0}")]
+    Io(#[from] io::Error),
+    #[error("peer: {0}")]
+    Peer(#[from] crate::network::peers::PeersError),
+    #[error("the fetch was given up")]
+    GivenUp,
+    #[error("the peer has none of the wanted heads")]
+    NotHere,
+    #[error("the peer has yet to merge a cut or purge of the history")]
+    Outdated,
+    #[error("{0}")]
+    Incoming(#[from] IncomingError),
+    #[error("{0}")]
+    Exchange(#[from] ExchangeError),
+    #[error("{0}")]
+    Volume(#[from] VolumeError),
+    #[error("{0}")]
+    Node(String),
+}
+
+impl From<StreamError> for FetchError {
+    fn from(error: StreamError) -> Self {
+        match error {
+            StreamError::Interrupted(error) => Self::Io(error),
+            StreamError::Invalid(error) => Self::Incoming(error),
+        }
+    }
+}
+
+impl FetchError {
+    /// Returns whether the connection has failed, so that a later fetch can go on from here.
+    fn is_interruption(&self) -> bool {
+        matches!(self, Self::Io(_) | Self::Peer(_) | Self::GivenUp)
+    }
+
+    /// Returns whether the response lacked required objects.
+    fn is_incomplete_response(&self) -> bool {
+        let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
+        // The note of a cut is read before the closure is checked.
+        let lacks_note = matches!(self, Self::Volume(VolumeError::Records(_)));
+        incomplete || lacks_note || matches!(self, Self::Exchange(_))
+    }
+}
+
+/// Adds the wanted heads to the view. Uses the announced packs where sufficient, and otherwise
+/// fetches the closure from a peer.
+pub(crate) async fn fetch(
+    service: &Arc<ReplicationService>,
+    name: &VolumeName,
+    want: Vec<WantedHead>,
+    under_way: &Arc<FetchHandle>,
+) -> Result<(), FetchError> {
+    let opened = match service.volumes.get(name) {
+        Some(v) => Ok(v),
+        None => {
+            let name = name.clone();
+            service
+                .blocking(move |service| service.volumes.open(&name))
+                .await
+        }
+    };
+    let volume = opened.map_err(|f| FetchError::Node(f.to_string()))?;
+    let done = fetch_into(service, &volume, want, under_way).await;
+    match &done {
+        Ok(()) => volume.set_warning("receive", None),
+        Err(FetchError::Incoming(IncomingError::Objects(cause))) => {
+            let peer = under_way.from.short();
+            volume.set_warning(
+                "receive",
+                Some(format!("cannot accept changes from node {peer}: {cause}")),
+            );
+        }
+        Err(_) => {}
+    }
+    // A spool of a member that had yet to purge may have purged content, so none is left lying.
+    if done.is_ok() && !spool::list(&volume.repo().unfinished_dir()).is_empty() {
+        let own = volume.clone();
+        let _next_time = tokio::task::spawn_blocking(move || discard_overtaken_spools(&own)).await;
+    }
+    let is_stalled = |it: &&FetchError| !(it.is_interruption() && under_way.pack.has_advanced());
+    let failure = done.as_ref().err().filter(is_stalled);
+    let failure = failure.map(|error| (under_way.from, error.to_string()));
+    service
+        .state
+        .fetch_stalls
+        .note(name, failure, std::time::Instant::now());
+    // Even a failed fetch may have admitted some heads.
+    service.scans.request(name);
+    service.volumes.note_arrival();
+    done
+}
+
+/// Removes the spools whose heads have arrived in another way. Blocking.
+fn discard_overtaken_spools(volume: &Volume) {
+    let (_lease, view) = (volume.repo().lease(), volume.view());
+    for path in spool::list(&volume.repo().unfinished_dir()) {
+        let is_known = |it: &HeadAnnouncement| {
+            view.contains(&[Dot {
+                branch: it.branch,
+                seq: it.seq,
+            }])
+        };
+        if let Some(spool) =
+            FetchSpool::open(&path).filter(|it| it.fetch.heads.iter().all(is_known))
+        {
+            spool.discard();
+        }
+    }
+}
+
+async fn fetch_into(
+    service: &Arc<ReplicationService>,
+    volume: &Arc<Volume>,
+    want: Vec<WantedHead>,
+    under_way: &Arc<FetchHandle>,
+) -> Result<(), FetchError> {
+    let (v, noted) = (Arc::clone(volume), Arc::clone(under_way));
+    let rest = tokio::task::spawn_blocking(move || admit_inline_packs(&v, want, &noted))
+        .await
+        .map_err(|e| FetchError::Node(e.to_string()))??;
+    if rest.is_empty() {
+        return Ok(());
+    }
+    let fetch = PeerFetch {
+        service: service.clone(),
+        volume: volume.clone(),
+        under_way: under_way.clone(),
+    };
+    let work = tokio::task::spawn_blocking(move || fetch.run(rest));
+    work.await.map_err(|e| FetchError::Node(e.to_string()))?
+}
+
+/// Admits the heads announced with a usable pack. Returns the remaining heads.
+fn admit_inline_packs(
+    volume: &Volume,
+    want: Vec<WantedHead>,
+    under_way: &FetchHandle,
+) -> Result<Vec<HeadAnnouncement>, FetchError> {
+    let _lease = volume.repo().lease();
+    let mut here = Vec::new();
+    let mut rest = Vec::new();
+    for WantedHead { head, pack } in want {
+        let Some(pack) = pack else {
+            rest.push(head);
+            continue;
+        };
+        match store_inline_pack(volume, pack, &head) {
+            Ok(judged) => {
+                here.extend(judged.valid);
+                under_way.record_false_announcements(judged.refuted);
+            }
+            Err(e) => {
+                // Usually the parents have not arrived yet.
+                tracing::debug!(head = %head.id, error = %e, "cannot use the announced pack");
+                rest.push(head);
+            }
+        }
+    }
+    if !here.is_empty() {
+        volume.admit(here)?;
+    }
+    Ok(rest)
+}
+
+/// Stores a small pack that completes the closure of `head`.
+fn store_inline_pack(
+    volume: &Volume,
+    pack: Vec<u8>,
+    head: &HeadAnnouncement,
+) -> Result<VerifiedHeads, FetchError> {
+    let repo = &**volume.repo();
+    if repo.has(&head.id).unwrap_or(false) {
+        return Ok(exchange::verify_heads(repo, volume.cache(), &[head])?);
+    }
+    let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
+    let arrived = MemoryStore::over(volume.repo().clone());
+    objects
+        .iter()
+        .for_each(|(id, object)| arrived.insert(*id, object.clone()));
+    volume.screen_heads(&arrived, &judged.valid)?;
+    volume.hold(pack, objects)?;
+    Ok(judged)
+}
+
+/// A fetch from one peer. Its methods block.
+struct PeerFetch {
+    service: Arc<ReplicationService>,
+    volume: Arc<Volume>,
+    under_way: Arc<FetchHandle>,
+}
+
+impl PeerFetch {
+    /// Fetches the closure of the wanted heads and admits the heads.
+    fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
+        let (repo, peer) = (self.volume.repo(), self.under_way.from);
+        let can_resume = self
+            .service
+            .members
+            .peers()
+            .is_some_and(|it| it.can_resume(peer));
+        for path in spool::list(&repo.unfinished_dir()) {
+            let _lease = repo.lease();
+            let Some(spool) = FetchSpool::open(&path) else {
+                continue;
+            };
+            let heads = spool.fetch.heads.clone();
+            // The heads of a member that was forgotten meanwhile may no longer count.
+            let is_valid = |it: &HeadAnnouncement| {
+                self.service.members.may_write(it.node) || want.contains(it)
+            };
+            if !heads.iter().all(is_valid)
+                || heads.iter().all(|it| repo.has(&it.id).unwrap_or(false))
+            {
+                spool.discard();
+            } else if can_resume {
+                match self.resume(spool) {
+                    Ok(()) => want.retain(|it| !heads.contains(it)),
+                    Err(error) if error.is_interruption() => return Err(error),
+                    Err(error) => tracing::debug!(%error, "cannot finish an earlier fetch"),
+                }
+                self.under_way.reset();
+            }
+            if want.is_empty() {
+                return Ok(());
+            }
+        }
+        let view = self.volume.view();
+        let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
+        // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
+        // has not received the same cuts. A request that names less gets more.
+        let nothing = (!self.volume.gaps()?.is_empty()).then(HaveSet::default);
+        let mut fallbacks = have.without_seen().into_iter().chain(nothing);
+        let begin = |have, uses_held_bases| {
+            let terms = StreamTerms {
+                uses_held_bases,
+                resume: None,
+                segments: None,
+            };
+            self.begin(&want, have, can_resume.then_some(terms))
+        };
+        let mut done = begin(have, true);
+        while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
+            && let Some(have) = fallbacks.next()
+        {
+            tracing::debug!(%error, "incomplete response; asking for more");
+            self.under_way.reset();
+            done = begin(have, false);
+        }
+        done
+    }
+
+    /// Sends a request. Returns the heads that the peer has, and the rest of the response.
+    fn ask(
+        &self,
+        want: &[HeadAnnouncement],
+        have: HaveSet,
+        terms: Option<StreamTerms>,
+    ) -> Result<(Vec<Oid>, impl Read + use<>), FetchError> {
+        let peers = self.service.members.peers();
+        let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
+        let (to, answer) = Handle::current().block_on(async {
+            tokio::select! {
+                opened = peers.request(self.under_way.from) => Ok(opened?),
+                () = self.under_way.cancelled() => Err(FetchError::GivenUp),
+            }
+        })?;
+        let request = ClosureRequest {
+            volume: self.volume.name().clone(),
+            want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
+            have,
+        };
+        let (answer, inbox) = SegmentReader::new(answer);
+        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(self.under_way.from);
+        let segments = is_wide.then_some(inbox.token);
+        self.under_way.expect_segments(is_wide.then_some(inbox));
+        let terms = terms.map(|it| StreamTerms { segments, ..it });
+        let mut to = SyncIoBridge::new(to);
+        send_request(&mut to, &request, terms)?;
+        to.shutdown()?;
+        let mut answer = SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone()));
+        match read_ids(&mut answer, want.len())? {
+            ids if ids.is_empty() => Err(FetchError::NotHere),
+            ids => Ok((ids, answer)),
+        }
+    }
+
+    /// Fetches from the beginning: a stream, or without `terms` a pack.
+    fn begin(
+        &self,
+        want: &[HeadAnnouncement],
+        have: HaveSet,
+        terms: Option<StreamTerms>,
+    ) -> Result<(), FetchError> {
+        let (ids, mut answer) = self.ask(want, have.clone(), terms)?;
+        let repo = &**self.volume.repo();
+        let _lease = repo.lease();
+        let (heads, is_missing) = exchange::match_offered_heads(repo, &ids, want)?;
+        if !is_missing {
+            return self.admit(exchange::verify_heads(repo, self.volume.cache(), &heads)?);
+        }
+        self.under_way.mark_heads_confirmed();
+        let Some(terms) = terms else {
+            let pack = incoming::receive_with_progress(repo, answer, &self.under_way.pack)?;
+            return self.store(pack, &heads);
+        };
+        let header = StreamHeader::read(&mut answer)?;
+        let fetch = SpooledFetch {
+            peer: self.under_way.from,
+            heads: heads.into_iter().cloned().collect(),
+            have,
+            uses_held_bases: terms.uses_held_bases,
+            plan: header.plan,
+        };
+        self.receive(
+            FetchSpool::new(&repo.unfinished_dir(), fetch),
+            &header,
+            answer,
+        )
+    }
+
+    /// Repeats the request of a spool, and receives what the spool lacks. Needs a lease.
+    fn resume(&self, spool: FetchSpool) -> Result<(), FetchError> {
+        let fetch = &spool.fetch;
+        let terms = StreamTerms {
+            uses_held_bases: fetch.uses_held_bases,
+            resume: spool.resume_point().ok(),
+            segments: None,
+        };
+        let header = self
+            .ask(&fetch.heads, fetch.have.clone(), Some(terms))
+            .and_then(|(_, mut answer)| {
+                self.under_way.mark_heads_confirmed();
+                let header = StreamHeader::read(&mut answer)?;
+                (header.plan == fetch.plan)
+                    .then_some((header, answer))
+                    .ok_or(FetchError::NotHere)
+            });
+        match header {
+            Ok((header, answer)) => self.receive(spool, &header, answer),
+            // Another member may still have the plan, unless its author has lost it.
+            Err(FetchError::NotHere) if fetch.peer == self.under_way.from => {
+                spool.discard();
+                Err(FetchError::NotHere)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn receive(
+        &self,
+        mut spool: FetchSpool,
+        header: &StreamHeader,
+        answer: impl Read,
+    ) -> Result<(), FetchError> {
+        let pack = stream::receive(
+            self.volume.repo(),
+            (header, answer),
+            &mut spool,
+            &self.under_way.pack,
+        );
+        let heads: Vec<_> = spool.fetch.heads.iter().collect();
+        let done = pack
+            .map_err(FetchError::from)
+            .and_then(|pack| self.store(pack, &heads));
+        if !done.as_ref().is_err_and(FetchError::is_interruption) {
+            spool.discard();
+        }
+        done
+    }
+
+    /// Stores a pack that completes the closure of `heads`, and admits the heads.
+    fn store(&self, pack: QuarantinedPack, heads: &[&HeadAnnouncement]) -> Result<(), FetchError> {
+        let (volume, repo) = (&self.volume, self.volume.repo());
+        self.under_way.mark_received();
+        let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
+        let gaps = volume.screen_heads(&pack.layered_over(repo), &judged.valid)?;
+        let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
+        match pack.admit_around(repo, &judged.roots, &gaps.objects, held_lasts) {
+            // Asking for more would make the peer send the history that the cut has removed.
+            Err(IncomingError::Objects(ObjectError::Missing(_))) if gaps.predates_cut => {
+                Err(FetchError::Outdated)
+            }
+            stored => self.admit(stored.map(|()| judged)?),
+        }
+    }
+
+    fn admit(&self, judged: VerifiedHeads) -> Result<(), FetchError> {
+        self.under_way.mark_received();
+        self.under_way.record_false_announcements(judged.refuted);
+        self.volume.admit(judged.valid)?;
+        Ok(())
+    }
+}

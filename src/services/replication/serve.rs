@@ -1,0 +1,163 @@
+//! Serves the git objects that a member lacks. Threads: any that may block.
+
+use std::collections::VecDeque;
+use std::io;
+use std::io::Write;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
+
+use super::ReplicationService;
+use super::segments::SegmentSender;
+use crate::base::compression::CompressionEffort;
+use crate::base::id::{NodeId, Oid};
+use crate::base::sync::lock;
+use crate::network::peers::{PeerNetwork, SendStream};
+use crate::network::replicator::exchange;
+use crate::network::replicator::stream::SendPlan;
+use crate::network::transfer::PRIORITY_BELOW_READERS;
+use crate::services::request_wire::{ClosureRequest, StreamTerms};
+use crate::storage::git::incoming;
+use crate::storage::git::incoming::IncomingError;
+use crate::volume::Volume;
+
+/// A longer response yields to the chunks for which a program waits.
+const PROMPT_BYTES_MAX: usize = 256 << 10;
+/// A plan that took longer is kept until it is sent, because a link may be up for less time than the
+/// plan takes.
+const SLOW_PLAN_TIME: Duration = Duration::from_millis(200);
+const KEPT_PLANS_MAX: usize = 4;
+
+/// The plans of interrupted streams, by a hash of all that they depend on.
+static KEPT_PLANS: Mutex<VecDeque<(blake3::Hash, Arc<SendPlan>)>> = Mutex::new(VecDeque::new());
+
+/// Writes a response, and lowers its priority once it is long.
+struct ResponseWriter<'a> {
+    stream: SendStream,
+    written: usize,
+    segments: Option<(SegmentSender, &'a PeerNetwork)>,
+}
+
+impl ResponseWriter<'_> {
+    async fn write_some(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some((segments, peers)) = &mut self.segments else {
+            return self.stream.write(bytes).await;
+        };
+        segments
+            .advance(peers, &mut self.stream, PRIORITY_BELOW_READERS)
+            .await?;
+        let len = self
+            .stream
+            .write(&bytes[..bytes.len().min(segments.room())])
+            .await?;
+        segments.count_written(len);
+        Ok(len)
+    }
+}
+
+impl Write for ResponseWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = Handle::current().block_on(self.write_some(bytes))?;
+        let before = self.written;
+        self.written = before.saturating_add(len);
+        if before <= PROMPT_BYTES_MAX && self.written > PROMPT_BYTES_MAX {
+            self.stream.set_priority(PRIORITY_BELOW_READERS);
+        }
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Handle::current().block_on(self.stream.flush())
+    }
+}
+
+/// Answers with a stream, or without terms with a pack. Returns the number of objects.
+pub(crate) fn serve(
+    service: &ReplicationService,
+    peer: NodeId,
+    (request, terms): (ClosureRequest, Option<StreamTerms>),
+    reply: SendStream,
+) -> io::Result<u32> {
+    let segments = terms.and_then(|it| Some(SegmentSender::new(peer, it.segments?)));
+    let writer = ResponseWriter {
+        stream: reply,
+        written: 0,
+        segments: segments.zip(service.members.peers().map(|it| &**it)),
+    };
+    let mut to = io::BufWriter::with_capacity(64 << 10, writer);
+    let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
+    let volume = service.volumes.get(&request.volume);
+    let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.servable_heads(&want));
+    let count = u32::try_from(want.len()).map_err(io::Error::other)?;
+    to.write_all(&count.to_le_bytes())?;
+    for id in &want {
+        to.write_all(id.as_slice())?;
+    }
+    // Flush now to show liveness: enumerating the missing objects can be slow.
+    to.flush()?;
+    let mut sent = 0;
+    if let Some(volume) = volume.filter(|_| !want.is_empty()) {
+        let removals = volume.repo().removals();
+        let outcome = send_objects((service, peer), &volume, (&want, &request, terms), &mut to);
+        let warning = match &outcome {
+            // After a prune during the request, the peer asks again.
+            Err(IncomingError::Objects(cause)) if removals == volume.repo().removals() => {
+                Some(format!("cannot send changes to other nodes: {cause}"))
+            }
+            _ => None,
+        };
+        volume.set_warning("send", warning);
+        sent = outcome.map_err(io::Error::other)?;
+    }
+    let mut writer = to.into_inner().map_err(io::IntoInnerError::into_error)?;
+    writer.stream.finish();
+    Ok(sent)
+}
+
+fn send_objects(
+    (service, peer): (&ReplicationService, NodeId),
+    volume: &Volume,
+    (want, request, terms): (&[Oid], &ClosureRequest, Option<StreamTerms>),
+    to: &mut dyn Write,
+) -> Result<u32, IncomingError> {
+    let (repo, removals) = (&**volume.repo(), volume.repo().removals());
+    let withheld = volume.withheld_blobs().map_err(io::Error::other)?;
+    let is_withheld = |id: &Oid| withheld.contains(id);
+    let list = || exchange::list_missing(repo, volume.cache(), want, &request.have, &is_withheld);
+    let Some(terms) = terms else {
+        return incoming::send_listed(repo, &list()?.ids, to);
+    };
+    let heads: Vec<_> = want.iter().map(exchange::oid_to_bytes).collect();
+    let history = (
+        service.members.id(),
+        volume.name(),
+        removals,
+        withheld.len(),
+    );
+    let key = postcard::to_stdvec(&(history, heads, &request.have, terms.uses_held_bases));
+    let key = blake3::hash(&key.map_err(io::Error::other)?);
+    let kept = (lock(&KEPT_PLANS).iter()).find_map(|it| (it.0 == key).then(|| it.1.clone()));
+    let plan = match kept {
+        Some(plan) => plan,
+        None => {
+            let began = Instant::now();
+            let plan = Arc::new(SendPlan::new(repo, &list()?, terms.uses_held_bases));
+            if began.elapsed() >= SLOW_PLAN_TIME {
+                let mut plans = lock(&KEPT_PLANS);
+                plans.push_front((key, plan.clone()));
+                plans.truncate(KEPT_PLANS_MAX);
+            }
+            plan
+        }
+    };
+    let effort = || {
+        (service.members.peers()).map_or(CompressionEffort::Low, |it| it.compression_effort(peer))
+    };
+    let sent = plan.send(repo, terms.resume, &effort, to);
+    if !matches!(sent, Err(IncomingError::Io(_))) {
+        lock(&KEPT_PLANS).retain(|it| it.0 != key);
+    }
+    sent
+}

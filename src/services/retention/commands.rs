@@ -1,0 +1,203 @@
+//! The handler of `cellfs retention`: changes the policy, and reports what the policy keeps.
+//!
+//! Threads: the runtime, with disk access on blocking threads.
+
+pub(crate) mod loss;
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::RetentionService;
+use super::survey::{ContentSurvey, SurveyedContent};
+use crate::base::retention_policy::RetentionPolicy;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    ContentAmount, KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
+};
+use crate::model::lifetime::KeepReason;
+use crate::services::blocking::Blocking;
+use crate::services::inventory::policy::PolicySetting;
+use crate::volume::gaps::HistoryRule;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long a new policy waits for the gossip of members that have just connected.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_POLL: Duration = Duration::from_millis(50);
+/// Limits of `--history-of`, which keep the setting small.
+const PATTERNS_MAX: usize = 16;
+const PATTERN_BYTES_MAX: usize = 100;
+
+/// Returns the name of a reason in JSON, and its description for people.
+fn describe(reason: KeepReason) -> (&'static str, &'static str) {
+    match reason {
+        KeepReason::Current => ("current", "current versions"),
+        KeepReason::Object => ("object", "content stored by id"),
+        KeepReason::Ref => ("ref", "other branches and tags"),
+        KeepReason::NoPolicy => ("keep-all", "old versions, by --keep-all"),
+        KeepReason::Recent => ("within", "old versions, by --keep-within"),
+        KeepReason::Daily => ("daily", "old versions, by --keep-daily"),
+        KeepReason::Monthly => ("monthly", "old versions, by --keep-monthly"),
+        KeepReason::FormerRef => ("former-ref", "deleted or overwritten branches and tags"),
+        KeepReason::Upload => ("upload", "uploads that no commit names yet"),
+        KeepReason::InUse => ("in-use", "open files"),
+        KeepReason::SuccessorMissing => (
+            "successor-missing",
+            "files whose current version has not arrived",
+        ),
+        KeepReason::UnknownOrigin => ("unknown-origin", "content that no commit names"),
+        KeepReason::AbsentMember(_) => ("absent-member", "versions last seen by the absent node"),
+    }
+}
+
+fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> CommandResult<()> {
+    let why = match patterns {
+        Some(_) if policy.keep_within == 0 => {
+            "--history needs a period in which every commit stays"
+        }
+        Some(all)
+            if all.len() > PATTERNS_MAX
+                || all
+                    .iter()
+                    .any(|it| !(1..=PATTERN_BYTES_MAX).contains(&it.len())) =>
+        {
+            "a policy has at most 16 patterns, each of 1 to 100 bytes"
+        }
+        _ => return Ok(()),
+    };
+    Err(CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d --history"))
+}
+
+impl RetentionService {
+    /// See [`crate::control::node::ControlApi::retention`].
+    pub(crate) async fn retention(
+        self: &Arc<Self>,
+        request: RetentionRequest,
+    ) -> CommandResult<RetentionReport> {
+        let volume = self.volumes.require(request.volume)?;
+        let setting = match request.change {
+            None => self.inventory.stored_policy(volume.name()),
+            Some(PolicyChange::KeepAll) => None,
+            Some(PolicyChange::Set(policy)) => {
+                policy.check().map_err(|why| {
+                    CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d")
+                })?;
+                check_history(&policy, request.history.as_deref())?;
+                self.require_support("set a policy").await?;
+                Some(PolicySetting {
+                    policy,
+                    is_default: false,
+                })
+            }
+        };
+        let rule = match request.change {
+            None => self.inventory.stored_history_rule(volume.name()),
+            Some(_) => {
+                (setting.zip(request.history.clone())).map(|(it, ref_patterns)| HistoryRule {
+                    policy: it.policy,
+                    ref_patterns,
+                })
+            }
+        };
+        let loss = match (request.change, setting) {
+            (None, _) => None,
+            (Some(_), None) => Some(PolicyLoss::default()),
+            (Some(_), Some(setting)) => {
+                let (volume, rule) = (volume.clone(), rule.clone());
+                let measure =
+                    move |this: &Arc<Self>| loss::measure(this, &volume, setting, rule.as_ref());
+                Some(self.blocking(measure).await?)
+            }
+        };
+        let mut unreached = Vec::new();
+        if request.change.is_some() && !request.dry_run {
+            self.members.refuse_if_read_only()?;
+            unreached = self
+                .inventory
+                .store_policy(volume.name(), setting, request.history.as_deref())
+                .await?;
+        }
+        self.blocking(move |this| {
+            this.observe_members();
+            let connected = this.members.connected();
+            let survey = match request.dry_run {
+                true => this.survey(&volume, setting, &connected)?,
+                false => this.survey_stored_policy(&volume, &connected)?,
+            };
+            let mut report = RetentionReport {
+                volume: volume.name().to_string(),
+                policy: survey.policy,
+                dry_run: request.dry_run,
+                unreached: unreached.into_iter().map(|it| it.name).collect(),
+                loss,
+                ..RetentionReport::default()
+            };
+            this.measure(&volume, &survey, &mut report)
+                .map_err(CommandError::failed)?;
+            let history = rule.map(|rule| this.report_history(&volume, &rule));
+            report.history = history.transpose().map_err(CommandError::failed)?;
+            Ok(report)
+        })
+        .await
+    }
+
+    /// Fails unless every member is known to run a release with retention.
+    pub(crate) async fn require_support(&self, action: &str) -> CommandResult<()> {
+        let deadline = tokio::time::Instant::now() + GOSSIP_TIMEOUT;
+        loop {
+            let mut members = self.members.others();
+            members.retain(|member| !self.supports_retention(member.node));
+            if members.is_empty() {
+                return Ok(());
+            }
+            if tokio::time::Instant::now() >= deadline {
+                let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
+                let what = format!(
+                    "cannot {action}: these members have not been seen with a release that has \
+                     retention: {}",
+                    names.join(", ")
+                );
+                return Err(CommandError::failed(what)
+                    .hint("upgrade and start them, or remove them with: cellfs forget NODE"));
+            }
+            tokio::time::sleep(GOSSIP_POLL).await;
+        }
+    }
+
+    /// Adds the stored amounts to a report. A shared chunk counts for the first reason to keep it.
+    fn measure(
+        &self,
+        volume: &Volume,
+        survey: &ContentSurvey,
+        report: &mut RetentionReport,
+    ) -> VolumeResult<()> {
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for content in survey.contents.values().filter(|it| it.is_stored) {
+            groups.entry(content.reason).or_default().push(content);
+        }
+        let mut counted = HashSet::new();
+        let mut measure = |contents: &[&SurveyedContent]| -> VolumeResult<ContentAmount> {
+            let heads = contents.iter().flat_map(|it| &it.heads);
+            let sizes = heads.map(|head| volume.count_stored_bytes(head, &mut counted));
+            Ok(ContentAmount {
+                versions: contents.len() as u64,
+                bytes: sizes.sum::<VolumeResult<u64>>()?,
+            })
+        };
+        for (reason, contents) in &groups {
+            let Some(reason) = *reason else { continue };
+            let (name, description) = describe(reason);
+            report.kept.push(KeptContent {
+                reason: name.to_owned(),
+                description: description.to_owned(),
+                node: match reason {
+                    KeepReason::AbsentMember(node) => Some(self.members.name_of(node)),
+                    _ => None,
+                },
+                amount: measure(contents)?,
+            });
+        }
+        report.expired = measure(groups.get(&None).map_or(&[], Vec::as_slice))?;
+        Ok(())
+    }
+}

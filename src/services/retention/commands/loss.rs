@@ -1,0 +1,96 @@
+//! Finds the content that a new policy expires at once, although the stored policy keeps it.
+//!
+//! The result describes the volume and not this node's disk: other members delete their copies too.
+//! Reasons that only postpone a deletion, such as an absent member or a mirror, do not count.
+//! Threads: any that may block.
+
+use std::sync::Arc;
+
+use crate::base::clock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::PolicyLoss;
+use crate::model::lifetime::KeepReason;
+use crate::model::record::gaps::KeptSnapshot;
+use crate::services::inventory::policy::PolicySetting;
+use crate::services::retention::RetentionService;
+use crate::storage::chunk::manifest;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::volume::gaps::HistoryRule;
+use crate::volume::{Volume, VolumeResult};
+
+/// Compares a new policy with the stored one.
+pub(crate) fn measure(
+    service: &RetentionService,
+    volume: &Arc<Volume>,
+    setting: PolicySetting,
+    rule: Option<&HistoryRule>,
+) -> CommandResult<PolicyLoss> {
+    let (name, connected) = (volume.name(), service.members.connected());
+    // In this order, a version that expires between the two surveys does not count.
+    let new = service.survey(volume, Some(setting), &connected)?;
+    let old = service.survey(volume, service.inventory.stored_policy(name), &connected)?;
+    let mut loss = PolicyLoss::default();
+    for (sha256, content) in &new.contents {
+        if !is_kept(content.reason)
+            && old
+                .contents
+                .get(sha256)
+                .is_some_and(|it| is_kept(it.reason))
+        {
+            let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
+            let mut heads = content.heads.iter().filter_map(read);
+            loss.versions += 1;
+            loss.bytes +=
+                (heads.find_map(|it| manifest::parse_head(&it).ok())).map_or(0, |it| it.len);
+        }
+    }
+    if let Some(rule) = rule {
+        let stored = service.inventory.stored_history_rule(name);
+        add_history(volume, stored.as_ref(), rule, &mut loss).map_err(CommandError::failed)?;
+    }
+    Ok(loss)
+}
+
+fn is_kept(reason: Option<KeepReason>) -> bool {
+    use KeepReason::{AbsentMember, InUse, SuccessorMissing};
+    !matches!(
+        reason,
+        None | Some(InUse | SuccessorMissing | AbsentMember(_))
+    )
+}
+
+fn add_history(
+    volume: &Volume,
+    old: Option<&HistoryRule>,
+    new: &HistoryRule,
+    loss: &mut PolicyLoss,
+) -> VolumeResult<()> {
+    let now_ms = clock::now_ms();
+    let plan_for = |rule: &HistoryRule| volume.plan_cut(rule, now_ms, &[]);
+    let plan = plan_for(new)?;
+    let (expired_before, kept_before) = match old.map(plan_for).transpose()? {
+        Some(plan) => (plan.expired_commits, plan.cut.snapshots),
+        None => (0, volume.gaps()?.snapshots().into_iter().cloned().collect()),
+    };
+    loss.commits = plan.expired_commits.saturating_sub(expired_before);
+    let point_ms =
+        (plan.cut.points.first()).map_or(0, |it| volume.commit_times().time_of(it.stamp).ms);
+    let is_lost = |old: &&KeptSnapshot| {
+        let mut kept = plan.cut.snapshots.iter();
+        old.from_ms < point_ms && !kept.any(|it| it.commits == old.commits)
+    };
+    loss.snapshots = kept_before.iter().filter(is_lost).count() as u64;
+
+    let named_before = old.map(|it| it.ref_patterns.clone()).unwrap_or_default();
+    if (new.ref_patterns.iter()).any(|it| !named_before.contains(it)) {
+        let mut without = plan.clone();
+        without.cut.ref_patterns = named_before;
+        let total = |plan| {
+            volume
+                .measure_history(plan)
+                .map(|it| it.kept_bytes + it.ref_bytes)
+        };
+        loss.ref_bytes = total(&without)?.saturating_sub(total(&plan)?);
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Serves `cellfs gc`.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::RetentionService;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{ExpiryReport, RepoSizeReport, VolumeGcReport};
+use crate::services::blocking::Blocking;
+use crate::storage::git::gc;
+use crate::storage::git::gc::RepoSize;
+use crate::volume::Volume;
+
+impl RetentionService {
+    /// Deletes expired content, cuts the history, and compacts the repository of each volume.
+    pub(crate) async fn collect_garbage(self: &Arc<Self>) -> CommandResult<Vec<VolumeGcReport>> {
+        let mut out = Vec::new();
+        for v in self.volumes.all() {
+            let begin = Instant::now();
+            // Deleting comes first, because compacting needs free space.
+            let mut expiry = self.delete_expired(&v).await?;
+            let before = gc::size(v.repo().path()).map_err(CommandError::failed)?;
+            let refusal = self.cut_history(&v).await?;
+            expiry.blocked = expiry.blocked.or(refusal);
+            self.remove_objects(&v).await?;
+            let pruned_from =
+                (!v.gaps().map_err(CommandError::failed)?.is_empty()).then_some(before);
+            let compact = move |_: &_| compact_repository(&v, begin, pruned_from, expiry);
+            out.push(self.blocking(compact).await?);
+        }
+        Ok(out)
+    }
+}
+
+fn compact_repository(
+    v: &Volume,
+    begin: Instant,
+    pruned_from: Option<RepoSize>,
+    expiry: ExpiryReport,
+) -> CommandResult<VolumeGcReport> {
+    let done = v
+        .gc()
+        .map_err(|e| CommandError::failed(format!("volume {}: {e}", v.name())))?;
+    let [before, after] = [pruned_from.unwrap_or(done.0), done.1].map(|s| RepoSizeReport {
+        packs: s.packs,
+        objects: s.objects,
+        bytes: s.bytes,
+    });
+    Ok(VolumeGcReport {
+        volume: v.name().to_string(),
+        before,
+        after,
+        seconds: begin.elapsed().as_secs_f64(),
+        expiry,
+    })
+}

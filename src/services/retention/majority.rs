@@ -1,0 +1,51 @@
+//! Counts whether enough members stand behind a removal of history. Threads: any.
+
+use super::RetentionService;
+use crate::base::id::NodeId;
+
+/// The most absent members that a message names.
+const NAMED_MAX: usize = 5;
+
+/// Fails unless this node and `others` are a majority of the members that may write.
+pub(crate) fn check(service: &RetentionService, others: &[NodeId]) -> Result<(), String> {
+    let mut writers = service.members.current();
+    writers.retain(|it| !it.read_only);
+    let absent =
+        (writers.iter()).filter(|it| it.node != service.members.id() && !others.contains(&it.node));
+    let absent: Vec<&str> = absent.map(|it| it.name.as_str()).collect();
+    count(writers.len(), &absent)
+}
+
+fn count(writers: usize, absent: &[&str]) -> Result<(), String> {
+    let needed = writers / 2 + 1;
+    if writers - absent.len() >= needed {
+        return Ok(());
+    }
+    let mut names = absent[..absent.len().min(NAMED_MAX)].join(", ");
+    if absent.len() > NAMED_MAX {
+        names += &format!(" and {} more", absent.len() - NAMED_MAX);
+    }
+    let (verb, example) = match absent {
+        [only] => ("is", *only),
+        _ => ("are", "NODE"),
+    };
+    Err(format!(
+        "a cut of the history needs the consent of a majority of the members that may write \
+         ({needed} of {writers}), and {names} {verb} not connected. If a member is gone for good, \
+         run: cellfs forget {example}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn half_of_the_writers_is_no_majority() {
+        let passes = |writers, absent| count(writers, &vec!["n"; absent]).is_ok();
+        assert!(passes(1, 0) && passes(2, 0) && passes(3, 1) && passes(5, 2));
+        assert!(!passes(2, 1) && !passes(3, 2) && !passes(4, 2));
+        let why = count(2, &["laptop"]).unwrap_err();
+        assert!(why.contains("(2 of 2)") && why.ends_with("cellfs forget laptop"));
+    }
+}

@@ -1,0 +1,342 @@
+//! The handler of `cellfs purge`, and the wait of a returning node for the purges that it has missed.
+//!
+//! Threads: the runtime, with disk access on blocking threads.
+
+pub(crate) mod erase;
+pub(crate) mod progress;
+pub(crate) mod releases;
+pub(crate) mod small_objects;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use self::progress::progress_in;
+use super::RetentionService;
+use super::inquiry::PurgeList;
+use crate::base::cid::Cid;
+use crate::base::id::{Oid, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::{calendar, clock};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::readiness::ReadinessReporter;
+use crate::control::wire::{PurgeOtherPath, PurgeReport, PurgeRequest, PurgeVersionReport};
+use crate::fs::history_tip;
+use crate::model::history::HistoryError;
+use crate::services::blocking::Blocking;
+use crate::volume::Volume;
+use crate::volume::gaps::{PurgePlan, PurgeProgress, PurgeSelection};
+
+/// The most versions, paths and refs in one report.
+const LISTED_MAX: usize = 200;
+/// The most other paths in one report, and the most unlisted versions of all its purges.
+const NAMED_MAX: usize = 2000;
+/// How long the command waits for the connected members, and a starting node for its own prune.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a starting node waits for a first connection before it serves clients.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Identifies the content of a plan, so that a confirmation applies to what the user has seen.
+fn fingerprint(plan: &PurgePlan) -> String {
+    let mut parts: Vec<&[u8]> = plan.versions.iter().map(|it| it.blob.as_slice()).collect();
+    parts.extend(plan.other_paths.keys().flat_map(|it| [it.as_bytes(), &[0]]));
+    blake3::hash(&parts.concat()).to_hex()[..16].to_owned()
+}
+
+/// Lists all paths in at most `most` entries, with directories for their files if necessary.
+fn summarize_paths(
+    paths: &BTreeMap<VolumePath, Option<String>>,
+    most: usize,
+) -> Option<Vec<PurgeOtherPath>> {
+    let deepest = paths.keys().map(|it| it.names().len()).max();
+    (1..=deepest.unwrap_or(0).max(1)).rev().find_map(|depth| {
+        let mut groups = BTreeMap::new();
+        for (path, ref_name) in paths {
+            let mut names = path.names();
+            names.truncate(depth);
+            let path = VolumePath::from_names(&names);
+            let group = groups.entry(path.clone()).or_insert(PurgeOtherPath {
+                path,
+                files: 0,
+                ref_name: None,
+            });
+            group.files += 1;
+            group.ref_name = group.ref_name.take().or_else(|| ref_name.clone());
+        }
+        (groups.len() <= most).then(|| groups.into_values().collect())
+    })
+}
+
+fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()> {
+    report.other_paths = summarize_paths(&plan.other_paths, NAMED_MAX).ok_or_else(|| {
+        CommandError::failed(
+            "nothing was purged: too many other paths have had the content to list them",
+        )
+        .hint("purge fewer files at a time")
+    })?;
+    let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
+    let describe = |it: &crate::volume::gaps::PurgedVersion| PurgeVersionReport {
+        path: it.path.clone(),
+        time: it.time_ms / 1000,
+        blob: it.blob.to_string(),
+        bytes: it.bytes,
+        current: it.is_current,
+    };
+    report.versions = listed.map(describe).collect();
+    report.total = plan.versions.len() as u64;
+    report.kept_paths = plan.shared_with.iter().take(LISTED_MAX).cloned().collect();
+    report.rewritten_commits = plan.rewritten_commits;
+    report.rewritten_refs = plan
+        .rewritten_refs
+        .iter()
+        .take(LISTED_MAX)
+        .cloned()
+        .collect();
+    report.fingerprint = fingerprint(plan);
+    Ok(())
+}
+
+impl RetentionService {
+    /// See [`crate::control::node::ControlApi::purge`].
+    pub(crate) async fn purge(
+        self: &Arc<Self>,
+        request: PurgeRequest,
+    ) -> CommandResult<PurgeReport> {
+        let volume = self.volumes.require(request.volume.clone())?;
+        let mut report = PurgeReport {
+            volume: volume.name().to_string(),
+            dry_run: request.dry_run,
+            ..PurgeReport::default()
+        };
+        let Some(path) = request.path.clone() else {
+            report.purges = progress::list(self, &volume, &[]).await?;
+            return Ok(report);
+        };
+        self.members.refuse_if_read_only()?;
+        if request.accept {
+            let accepted = self.blocking({
+                let volume = volume.clone();
+                move |this| progress::accept(this, &volume, &path)
+            });
+            report.purges = progress::list(self, &volume, &accepted.await?).await?;
+            return Ok(report);
+        }
+        self.require_support("purge").await?;
+        releases::check_members(self, &volume).await?;
+        if self.mirrors.has_mirror(volume.name()) {
+            let what = format!(
+                "volume {} has a mirror, which would keep the content or bring it back",
+                volume.name()
+            );
+            return Err(CommandError::failed(what)
+                .hint("first remove the mirror: cellfs mirror remove URL"));
+        }
+        // An object that was just added on another node counts too.
+        self.objects.catch_up_with_catalogs().await;
+        let v = volume.clone();
+        let planned = self.blocking(move |this| {
+            let selection = this.parse_selection(&v, path.clone(), &request)?;
+            let plan = v.plan_purge(&selection).map_err(CommandError::failed)?;
+            this.check_plan(&v, &path, &plan, request.before.is_some())?;
+            describe_plan(&plan, &mut report)?;
+            let is_confirmed = request
+                .fingerprint
+                .is_none_or(|it| it == report.fingerprint);
+            if !(request.dry_run
+                || is_confirmed
+                    && v.commit_purge(selection, plan)
+                        .map_err(CommandError::failed)?)
+            {
+                let what = format!("{path} was changed meanwhile, so nothing was purged");
+                return Err(CommandError::failed(what)
+                    .hint("stop what writes to it, and run the command again"));
+            }
+            Ok(report)
+        });
+        let mut report = planned.await?;
+        if !report.dry_run {
+            let gaps = volume.gaps().map_err(CommandError::failed)?;
+            let mut notes = gaps.purges.iter().map(|it| &it.0);
+            let latest = notes
+                .find(|it| gaps.extended_by(it).is_none())
+                .map(|it| it.to);
+            self.remove_objects(&volume).await.map_err(|error| {
+                error.hint("the purge is recorded, and the node tries again; `cellfs purge` shows its progress")
+            })?;
+            report.purges = progress::list(self, &volume, latest.as_slice()).await?;
+        }
+        Ok(report)
+    }
+
+    fn parse_selection(
+        &self,
+        volume: &Volume,
+        path: VolumePath,
+        request: &PurgeRequest,
+    ) -> CommandResult<PurgeSelection> {
+        if path.is_root() {
+            return Err(CommandError::usage("cannot purge the whole volume")
+                .hint("name a file or a directory in the folder"));
+        }
+        if let Some(at) = &request.at {
+            volume.flush_all().map_err(CommandError::failed)?;
+            let past = self
+                .volumes
+                .history(volume)
+                .snapshot_at(&history_tip(&volume.view()), at)?;
+            let missing = || HistoryError::NotThen {
+                path: path.clone(),
+                when: at.clone(),
+            };
+            let entry = past.find(&path)?.ok_or_else(missing)?;
+            if !entry.kind.has_bytes() {
+                let what = format!("--at selects one version of a file, and {path} is no file");
+                return Err(CommandError::usage(what)
+                    .hint("for a directory, use --before TIME or no option"));
+            }
+            let time_ms = u64::try_from(entry.mtime / 1_000_000).unwrap_or(0);
+            return Ok(PurgeSelection::Version(
+                path, time_ms, entry.kind, entry.blob,
+            ));
+        }
+        let parse = |text: &String| {
+            let time = calendar::parse(text, i64::try_from(clock::now_ms()).unwrap_or(i64::MAX));
+            time.map(|(begin, _)| u64::try_from(begin).unwrap_or(0))
+                .ok_or_else(|| {
+                    CommandError::usage(format!("{text:?} is not a time"))
+                        .hint("times are like 2026-11-21T10:00 (UTC) or 10min")
+                })
+        };
+        let before_ms = request.before.as_ref().map(parse).transpose()?;
+        if let Some(ms) = before_ms {
+            (self.volumes.history(volume)).check_time(&history_tip(&volume.view()), ms)?;
+        }
+        Ok(PurgeSelection::Versions(path, before_ms))
+    }
+
+    /// Refuses a plan that is empty, or that would remove more than the user has named.
+    fn check_plan(
+        &self,
+        volume: &Volume,
+        path: &VolumePath,
+        plan: &PurgePlan,
+        has_time: bool,
+    ) -> CommandResult<()> {
+        if plan.versions.is_empty() {
+            let which = if has_time {
+                "earlier version that is no longer current"
+            } else {
+                "content in the history"
+            };
+            let hint = format!("cellfs log {}", path.for_shell());
+            return Err(
+                CommandError::failed(format!("nothing to purge: {path} has no {which}")).hint(hint),
+            );
+        }
+        if let Some(other) = plan.shared_with.first().filter(|_| !has_time) {
+            let more = match plan.shared_with.len() - 1 {
+                0 => String::new(),
+                count => format!(" and in {count} more"),
+            };
+            let what =
+                format!("nothing was purged: content of {path} is also in the file {other}{more}");
+            return Err(CommandError::failed(what)
+                .hint("delete those files first, or spare all current content with --before 0s"));
+        }
+        let mut hashes = plan.hashes();
+        if let Some(sha256) = hashes.find(|it| erase::object_len(self, volume, it).is_some()) {
+            let id = Cid::File(sha256.0);
+            let what =
+                format!("nothing was purged: content of {path} is also stored by id, as {id}");
+            let hint = format!("delete that object first: cellfs object rm {id}");
+            return Err(CommandError::failed(what).hint(hint));
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks of purged content, unless a program has them open. Blocking.
+    pub(crate) fn erase_purged_files(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
+        erase::run(self, volume)
+    }
+
+    /// Waits until the volume has applied its purges. Returns why it cannot serve clients yet.
+    pub(crate) async fn wait_until_purged(
+        &self,
+        volume: &Volume,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        let deadline = Instant::now() + timeout;
+        while !volume.has_applied_purges() {
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "volume {} is removing purged content; try again",
+                    volume.name()
+                ));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Applies the purges that the members have made while this node was off.
+    pub(crate) async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
+        let began = Instant::now();
+        while self.members.connected().is_empty()
+            && !self.members.others().is_empty()
+            && began.elapsed() < CONTACT_TIMEOUT
+        {
+            sleep(POLL).await;
+        }
+        let answers = self.ask_for_purges().await.into_iter();
+        let mut wanted: PurgeList = answers.filter_map(|it| it.1).flatten().collect();
+        wanted.retain(|it| self.volumes.get(&it.0).is_some());
+        loop {
+            // A purge that waits for a user's decision must not hold up the start.
+            let own = self.blocking(|this| progress::on_all_disks(this));
+            let own = own.await.unwrap_or_default();
+            let is_done = |it: &(VolumeName, [u8; 20], _)| {
+                progress_in(&own, &it.0, Oid::from(it.1)) == PurgeProgress::Done
+            };
+            // A volume that cannot prune, as on a full disk, has said so in a warning.
+            let has_failed = |name: &VolumeName| {
+                self.volumes
+                    .get(name)
+                    .is_some_and(|it| it.has_warning("prune") || it.is_waiting_for_space())
+            };
+            let mut open = wanted.iter().chain(&own).filter(|it| !is_done(it));
+            let Some((name, ..)) = open.next() else {
+                return;
+            };
+            if has_failed(name) || began.elapsed() > COMPLETION_TIMEOUT || self.stop.is_cancelled()
+            {
+                return readiness.note(format!(
+                    "volume {name} has yet to remove purged content: cellfs purge --volume {name}"
+                ));
+            }
+            sleep(POLL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_list_of_paths_names_directories_and_omits_nothing() {
+        let path = |text: &str| (VolumePath::new(text.as_bytes()).unwrap(), None);
+        let paths = ["a", "d/e/1", "d/e/2", "d/f"].map(path).into();
+        let summary = |most| {
+            let entries = summarize_paths(&paths, most)?.into_iter();
+            let words = entries.map(|it| format!("{}:{}", it.path, it.files));
+            Some(words.collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(summary(4).unwrap(), "a:1 d/e/1:1 d/e/2:1 d/f:1");
+        assert_eq!(summary(3).unwrap(), "a:1 d/e:2 d/f:1");
+        assert_eq!(summary(2).unwrap(), "a:1 d:3");
+        assert_eq!(summary(1), None);
+    }
+}

@@ -1,0 +1,257 @@
+//! Gathers what this node knows of each piece of large content, and has the inventory classify it.
+//!
+//! Invariant: a survey deletes nothing. Threads: any that may block.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use super::RetentionService;
+use super::judging::deletion_judge;
+use super::ledger::SaveUrgency;
+use crate::base::clock;
+use crate::base::id::{FileId, NodeId, Oid, VolumeName};
+use crate::base::retention_policy::RetentionPolicy;
+use crate::base::stamp::Stamp;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::model::evidence::ContentEvidence;
+use crate::model::lifetime::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
+use crate::services::inventory::kinds::{ContentKind, SnapshotJudge, classify};
+use crate::services::inventory::policy::PolicySetting;
+use crate::services::objects::catalog::ObjectFate;
+use crate::storage::chunk::Sha256;
+use crate::volume::versions::{ContentHistory, DeletedFile, VersionIndex};
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// The verdict on one piece of content.
+#[derive(Debug)]
+pub(crate) struct SurveyedContent {
+    pub(crate) kind: ContentKind,
+    /// The manifests that claim the content's SHA-256.
+    pub(crate) heads: BTreeSet<Oid>,
+    /// `None` if the content has expired.
+    pub(crate) reason: Option<KeepReason>,
+    /// Whether this node may store a part of the content.
+    pub(crate) is_stored: bool,
+    /// The file that has the content or had it last, and the commit that took the content from it.
+    pub(crate) file: Option<(FileId, Option<Stamp>)>,
+    pub(crate) deleted: Option<Arc<DeletedFile>>,
+}
+
+/// The verdicts on all large content of a volume.
+#[derive(Debug)]
+pub(crate) struct ContentSurvey {
+    pub(crate) volume: VolumeName,
+    pub(crate) view: View,
+    pub(crate) decided_ms: u64,
+    pub(crate) setting: Option<PolicySetting>,
+    /// The policy of `setting`, if that policy applies to the volume.
+    pub(crate) policy: Option<RetentionPolicy>,
+    pub(crate) contents: HashMap<Sha256, SurveyedContent>,
+    /// The expired content that this node stores and has promised to no member.
+    pub(crate) deletable: Vec<Sha256>,
+    /// The times of the uploads that no commit names yet.
+    pending_uploads: BTreeMap<[u8; 32], u64>,
+}
+
+impl ContentSurvey {
+    pub(crate) fn has_expired_content(&self) -> bool {
+        self.contents.values().any(|it| it.reason.is_none())
+    }
+
+    /// Returns the manifest heads of the content that the policy itself no longer keeps.
+    fn expired_heads(&self) -> HashSet<Oid> {
+        let expired = (self.contents.values())
+            .filter(|it| matches!(it.reason, None | Some(KeepReason::AbsentMember(_))));
+        expired.flat_map(|it| &it.heads).copied().collect()
+    }
+}
+
+impl PolicySetting {
+    /// Returns the policy, unless it is the default and the volume began as a git repository.
+    pub(crate) fn policy_for(self, index: &VersionIndex) -> Option<RetentionPolicy> {
+        (!(self.is_default && index.began_with_push())).then_some(self.policy)
+    }
+}
+
+/// Returns the files whose current version is to be kept here and has not arrived completely.
+fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
+    let is_incomplete = |head: &Oid| {
+        !volume.is_retained(head)
+            && !volume.is_cached_only(head)
+            && !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty())
+    };
+    let mut files = HashSet::new();
+    for content in index.contents().values() {
+        let current = content.files.iter().filter(|(_, it)| it.is_current);
+        let mut current = current.map(|(id, _)| *id).peekable();
+        if current.peek().is_some() && content.heads.iter().any(is_incomplete) {
+            files.extend(current);
+        }
+    }
+    files
+}
+
+impl RetentionService {
+    /// Updates what [`Volume::has_expired`] answers. Returns whether the volume has a policy.
+    pub(crate) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
+        let survey = self.survey_if_needed(volume, &self.members.connected())?;
+        Ok(survey.is_some_and(|it| it.policy.is_some()))
+    }
+
+    /// Like [`Self::survey_stored_policy`], but saves the walk over the history if nothing can expire.
+    pub(crate) fn survey_if_needed(
+        &self,
+        volume: &Arc<Volume>,
+        asked: &[NodeId],
+    ) -> CommandResult<Option<ContentSurvey>> {
+        // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+        if self.inventory.stored_policy(volume.name()).is_none()
+            || volume.is_waiting_for_space()
+            || self.volumes.large_file_index(volume)?.is_empty()
+                && volume.retained_files().is_empty()
+        {
+            volume.set_expired(volume.view(), HashSet::new());
+            return Ok(None);
+        }
+        self.survey_stored_policy(volume, asked).map(Some)
+    }
+
+    /// Surveys a volume under its policy, and records the outcome in the volume and the ledger.
+    pub(crate) fn survey_stored_policy(
+        &self,
+        volume: &Arc<Volume>,
+        asked: &[NodeId],
+    ) -> CommandResult<ContentSurvey> {
+        let mut survey = self.survey(volume, self.inventory.stored_policy(volume.name()), asked)?;
+        volume.set_expired(survey.view.clone(), survey.expired_heads());
+        let (store, uploads) = (&self.state.ledger, &mut survey.pending_uploads);
+        (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
+        store.save(SaveUrgency::Now);
+        Ok(survey)
+    }
+
+    /// Judges all content under `setting`. The members in `asked` speak for themselves.
+    pub(crate) fn survey(
+        &self,
+        volume: &Arc<Volume>,
+        setting: Option<PolicySetting>,
+        asked: &[NodeId],
+    ) -> CommandResult<ContentSurvey> {
+        let survey = |index: &mut VersionIndex| self.survey_with(volume, index, setting, asked);
+        self.inventory
+            .with_version_index(volume, survey)
+            .map_err(|error| {
+                let name = volume.name();
+                CommandError::failed(format!("cannot read the history of volume {name}: {error}"))
+            })
+    }
+
+    fn survey_with(
+        &self,
+        volume: &Arc<Volume>,
+        index: &mut VersionIndex,
+        setting: Option<PolicySetting>,
+        asked: &[NodeId],
+    ) -> VolumeResult<ContentSurvey> {
+        let (decided_ms, view) = (clock::now_ms(), volume.view());
+        // The scan takes the cached mark off content that has returned to the view.
+        self.keep.scan_now(volume)?;
+        index.update(volume, &view)?;
+        let mut survey = ContentSurvey {
+            volume: volume.name().clone(),
+            view,
+            decided_ms,
+            setting,
+            policy: setting.and_then(|it| it.policy_for(index)),
+            contents: HashMap::new(),
+            deletable: Vec::new(),
+            pending_uploads: BTreeMap::new(),
+        };
+        let named = index.contents().iter();
+        let mut heads: HashMap<_, _> = named
+            .map(|(sha256, it)| (*sha256, it.heads.clone()))
+            .collect();
+        let files = self
+            .volumes
+            .large_file_index(volume)
+            .map_err(std::io::Error::other)?;
+        // An interrupted write or download can leave a copy that the index lacks.
+        let retained = volume.retained_files().into_iter();
+        let retained = retained.filter_map(|it| Some((volume.manifest_head(&it).ok()?.sha256, it)));
+        for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
+            heads.entry(sha256).or_default().insert(head);
+        }
+        let basis = (survey.policy, decided_ms);
+        let judge = deletion_judge(self, (volume, &survey.view), basis, asked);
+        self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
+        let promises = self.promise_book.lock_promises();
+        let deletable = survey.contents.iter().filter(|(_, it)| {
+            let is_promised = |head| promises.is_bound(volume.name(), head);
+            it.reason.is_none() && it.is_stored && !it.heads.iter().any(is_promised)
+        });
+        survey.deletable = deletable.map(|(sha256, _)| *sha256).collect();
+        Ok(survey)
+    }
+
+    fn judge_contents(
+        &self,
+        volume: &Volume,
+        index: &mut VersionIndex,
+        (judge, mut heads): (&RetentionJudge, HashMap<Sha256, BTreeSet<Oid>>),
+        survey: &mut ContentSurvey,
+    ) -> VolumeResult<()> {
+        let (refs, chunks) = (index.ref_contents(volume, judge)?, volume.chunks()?);
+        let (in_use, incomplete) = (volume.contents_in_use(), incomplete_files(volume, index));
+        let earlier_uploads = self.state.ledger.lock().uploads(volume.name());
+        let recent_uploads = volume.recent_uploads();
+        let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
+        for sha256 in refs.current.iter().chain(&refs.former) {
+            heads.entry(*sha256).or_default();
+        }
+        for (ref sha256, heads) in heads {
+            let history = index.contents().get(sha256);
+            let mut files = history.into_iter().flat_map(|it| it.files.keys());
+            let object = self.objects.catalog.entry(volume.name(), &sha256.0);
+            let uploaded_ms = recent_uploads
+                .get(sha256)
+                .max(earlier_uploads.get(&sha256.0));
+            let shared = index.evidence(volume, &refs, sha256);
+            let facts = ContentFacts {
+                object: object.map(|entry| CatalogChange {
+                    is_deletion: entry.fate == ObjectFate::Deleted,
+                    time_ms: entry.time_ms,
+                }),
+                uploaded_ms: uploaded_ms.copied(),
+                ..shared.facts.clone()
+            };
+            let evidence = ContentEvidence {
+                facts,
+                is_in_use: heads.iter().any(|it| in_use.contains(it)),
+                lacks_successor: files.any(|it| incomplete.contains(it)),
+                ..shared
+            };
+            let (kind, reason) = classify(&evidence, (judge, &snapshot_judge));
+            let is_stored = heads.iter().any(|head| {
+                !volume.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
+            });
+            if let Some(ms) = judge
+                .pending_upload_ms(&evidence.facts)
+                .filter(|_| is_stored)
+            {
+                survey.pending_uploads.insert(sha256.0, ms);
+            }
+            let file = history.and_then(ContentHistory::last_file);
+            let content = SurveyedContent {
+                kind,
+                heads,
+                reason,
+                is_stored,
+                file,
+                deleted: file.and_then(|(id, _)| index.deleted_file(id)),
+            };
+            survey.contents.insert(*sha256, content);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+//! What each member is to store: its facts, its [`tags`], whether it drains, and the volumes that it
+//! [`hosts`].
+//!
+//! Each node gossips its [`NodeFacts`]. Once the cell uses a layout, the node also stores them as a
+//! setting, so that an absent node keeps its place. Threads: any.
+
+pub(crate) mod hosts;
+pub(crate) mod tags;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+
+use self::tags::NodeTags;
+use crate::base::config::{KeepPolicy, NodeOptions};
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::{NodeId, VolumeName};
+use crate::control::failure::CommandResult;
+use crate::services::members::MemberService;
+use crate::services::settings::SettingsService;
+
+/// The gossip key of a node's facts. Releases without layouts lack the key.
+pub(crate) const FACTS_KEY: &str = "layout";
+pub(crate) const COPIES_SETTING: &str = "layout/copies";
+pub(crate) const HEAL_AFTER_SETTING: &str = "layout/heal-after";
+
+/// Tells what this node and the other members are to store.
+pub(crate) struct RoleService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) tags: NodeTags,
+    /// Set while `cellfs leave` runs. A drain is a setting of the cell instead.
+    pub(crate) is_handing_over: AtomicBool,
+}
+
+/// Returns the key of a node's `facts`, `weight`, `zone` or `draining` setting.
+pub(crate) fn node_setting(field: &str, node: NodeId) -> String {
+    format!("layout/{field}/{node}")
+}
+
+/// What a node says of itself. JSON, so that later releases can add fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeFacts {
+    pub(crate) keep: String,
+    pub(crate) weight: u64,
+    pub(crate) zone: Option<String>,
+    pub(crate) machine: String,
+    pub(crate) tags: Vec<String>,
+    pub(crate) rate: Option<u64>,
+}
+
+impl NodeFacts {
+    pub(crate) fn of_planned_node() -> Self {
+        Self {
+            keep: KeepPolicy::Share.to_string(),
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns a value that is equal for the nodes of one machine, and does not reveal the machine's id.
+pub(crate) fn machine_fingerprint() -> &'static str {
+    static FINGERPRINT: OnceLock<String> = OnceLock::new();
+    FINGERPRINT.get_or_init(|| {
+        // Cloned machines often share the id, but seldom the host name.
+        let mut hasher = blake3::Hasher::new_derive_key("cellfs machine 1");
+        hasher.update(&std::fs::read("/etc/machine-id").unwrap_or_default());
+        hasher.update(rustix::system::uname().nodename().to_bytes());
+        format!("{:.16}", hasher.finalize().to_hex().as_str())
+    })
+}
+
+impl RoleService {
+    pub(crate) fn setting_text(&self, key: &str) -> Option<String> {
+        String::from_utf8(self.settings.current().get(key)?.to_vec()).ok()
+    }
+
+    /// Returns the cell's number of copies.
+    pub(crate) fn cell_copies(&self) -> CopyNumber {
+        let text = self.setting_text(COPIES_SETTING);
+        text.and_then(|text| text.parse().ok()).unwrap_or_default()
+    }
+
+    /// Returns the policy that other nodes and people see: `share` is `all` without a number.
+    pub(crate) fn shown_keep_policy(&self) -> KeepPolicy {
+        match self.options.keep {
+            KeepPolicy::Share
+                if self.members.is_read_only || self.cell_copies() == CopyNumber::All =>
+            {
+                KeepPolicy::All
+            }
+            keep => keep,
+        }
+    }
+
+    /// Returns whether this node drains or leaves.
+    pub(crate) fn is_going(&self) -> bool {
+        self.is_handing_over.load(Ordering::SeqCst) || self.is_draining(self.members.id())
+    }
+
+    /// Returns whether the settings make a member drain.
+    pub(crate) fn is_draining(&self, node: NodeId) -> bool {
+        let mark = self.setting_text(&node_setting("draining", node));
+        mark.is_some() && mark == self.drain_mark(node)
+    }
+
+    /// Returns whether a member's own rules let it keep any content of a volume. That is assumed of
+    /// a member that has not been heard since this node started.
+    pub(crate) fn keeps_everything(&self, node: NodeId, volume: &VolumeName) -> bool {
+        let keep = self
+            .members
+            .peers()
+            .and_then(|it| it.state_value(node, tags::KEY_KEEPS));
+        keep.is_none_or(|it| ["all", "share"].contains(&it.as_str()))
+            && self.hosts_volume(node, volume)
+    }
+
+    pub(crate) fn stored_facts(&self, node: NodeId) -> Option<NodeFacts> {
+        serde_json::from_str(&self.setting_text(&node_setting("facts", node))?).ok()
+    }
+
+    /// Returns the facts of a member, as gossiped or else as stored.
+    pub(crate) fn facts_of(&self, node: NodeId) -> Option<NodeFacts> {
+        let gossiped = match node == self.members.id() {
+            true => self.members.peers()?.own_state(FACTS_KEY),
+            false => self.members.peers()?.state_value(node, FACTS_KEY),
+        };
+        match gossiped {
+            Some(text) => serde_json::from_str(&text).ok(),
+            None => self
+                .stored_facts(node)
+                .filter(|_| !self.predates_layouts(node)),
+        }
+    }
+
+    /// Returns the value of a `draining` setting that makes a member drain. The value names the
+    /// membership, so a node that leaves and joins again takes copies again.
+    pub(crate) fn drain_mark(&self, node: NodeId) -> Option<String> {
+        let member = self
+            .members
+            .current()
+            .into_iter()
+            .find(|it| it.node == node)?;
+        Some(member.since_ms.to_string())
+    }
+
+    /// Stores the gossiped facts as a setting, if they have changed.
+    pub(crate) async fn store_own_facts(&self) -> CommandResult<()> {
+        let (key, facts) = (
+            node_setting("facts", self.members.id()),
+            self.members.require_peers()?.own_state(FACTS_KEY),
+        );
+        if !self.members.is_read_only && self.setting_text(&key) != facts {
+            self.settings
+                .set(&key, facts.map(String::into_bytes))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a member is known to run a release without layouts.
+    pub(crate) fn predates_layouts(&self, node: NodeId) -> bool {
+        let has = |key| {
+            self.members
+                .peers()
+                .is_some_and(|it| it.state_value(node, key).is_some())
+        };
+        node != self.members.id() && has(tags::KEY_KEEPS) && !has(FACTS_KEY)
+    }
+}

@@ -1,0 +1,393 @@
+//! Builds all services of a node, in the order of their dependencies, and starts their jobs.
+//!
+//! Invariant: no service refers to this module. The calls from a lower service to a higher one all
+//! pass through the hooks at the end of this file.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::base::config::NodeOptions;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::jobs::Jobs;
+use crate::base::limit::LARGE_FILE_THRESHOLD;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::{NodeKey, PeerEvent, PeerNetwork};
+use crate::network::transfer::{TransferInbox, TransferService};
+use crate::services::approval::ApprovalService;
+use crate::services::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
+use crate::services::copies::pass_trigger::PassTrigger;
+use crate::services::copies::placement::{PlacementService, PlacementState};
+use crate::services::copies::promises::PromiseService;
+use crate::services::copies::promises::book::PromiseBook;
+use crate::services::copies::scan_queue::ScanQueue;
+use crate::services::copies::scrub::ScrubService;
+use crate::services::copies::{keep, placement, promises, scrub};
+use crate::services::events::EventService;
+use crate::services::handover::HandoverService;
+use crate::services::health::HealthService;
+use crate::services::history::HistoryService;
+use crate::services::inventory::InventoryService;
+use crate::services::levels::LevelService;
+use crate::services::levels::confirm::SyncWaiter;
+use crate::services::members::MemberService;
+use crate::services::members::state_keys::VERSION_KEY;
+use crate::services::messages::MessageService;
+use crate::services::mirrors::MirrorService;
+use crate::services::objects::ObjectService;
+use crate::services::objects::catalog::ObjectCatalog;
+use crate::services::replication::{ReplicationService, ReplicatorInputs, ReplicatorMessage};
+use crate::services::retention::{RetentionService, RetentionState};
+use crate::services::roles::RoleService;
+use crate::services::roles::tags::NodeTags;
+use crate::services::settings::{SettingsService, SettingsStore};
+use crate::services::tokens::{AccessTokens, TokenService};
+use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
+use crate::services::{events, handover, mirrors, replication, retention, settings};
+use crate::volume::preview_table::FilePreview;
+use crate::volume::view::HeadInfo;
+use crate::volume::{AuthorIdentity, CommitListener, Volume, VolumeResult};
+
+/// Builds a service in an `Arc` from clones of the handles in brackets, and from further fields.
+macro_rules! service {
+    ($name:ident [$($handle:ident),*] $($fields:tt)*) => {
+        Arc::new($name { $($handle: $handle.clone(),)* $($fields)* })
+    };
+}
+
+/// All services of a node.
+pub(crate) struct Services {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) stop: CancellationToken,
+    pub(crate) jobs: Jobs,
+    pub(crate) transfers: TransferService,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) events: Arc<EventService>,
+    pub(crate) tokens: Arc<TokenService>,
+    pub(crate) messages: Arc<MessageService>,
+    pub(crate) approval: Arc<ApprovalService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promises: Arc<PromiseService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) scrub: Arc<ScrubService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) levels: Arc<LevelService>,
+    pub(crate) mirrors: Arc<MirrorService>,
+    pub(crate) retention: Arc<RetentionService>,
+    pub(crate) handover: Arc<HandoverService>,
+    pub(crate) history: Arc<HistoryService>,
+    pub(crate) health: Arc<HealthService>,
+    /// The volumes that the previous process has handed over, until they are opened.
+    inherited_volumes: Mutex<BTreeSet<VolumeName>>,
+    runtime: Handle,
+    me: Weak<Self>,
+}
+
+/// What the services get from the start of the node.
+pub(crate) struct ServiceInputs {
+    pub(crate) options: NodeOptions,
+    pub(crate) key: NodeKey,
+    /// The id of the cell.
+    pub(crate) cell: NodeId,
+    pub(crate) is_read_only_member: bool,
+    pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) inherited_volumes: BTreeSet<VolumeName>,
+}
+
+/// The receiving ends of the queues, which the jobs take.
+pub(crate) struct ServiceQueues {
+    pub(crate) replicator: mpsc::Receiver<ReplicatorMessage>,
+    pub(crate) transfers: TransferInbox,
+}
+
+impl Services {
+    /// Loads the node's own state files and builds the services, without starting any job.
+    pub(crate) fn open(inputs: ServiceInputs) -> CommandResult<(Arc<Self>, ServiceQueues)> {
+        let (options, folders) = (Arc::new(inputs.options), inputs.folders);
+        let dir = &options.state.clone();
+        let unreadable = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
+        let secrets =
+            AccessTokens::load_or_create(&dir.join("tokens")).map_err(CommandError::failed)?;
+        let tags =
+            NodeTags::open(dir.join("tags")).map_err(|e| unreadable("the node's tags", e))?;
+        let promise_book = PromiseBook::open(dir.join("promises"));
+        let promise_book =
+            Arc::new(promise_book.map_err(|e| unreadable("the node's promises", e))?);
+        let store = SettingsStore::open(dir, inputs.cell)?;
+        let catalog = ObjectCatalog::open(dir.join("objects"));
+        let catalog = catalog.map_err(|e| unreadable("the catalog of objects", e))?;
+        let (queue, replicator) = mpsc::channel(replication::QUEUE_CAPACITY);
+        let stop = CancellationToken::new();
+        let jobs = Jobs::new(stop.clone());
+        let (scans, passes) = (Arc::<ScanQueue>::default(), Arc::<PassTrigger>::default());
+        let members = MemberService::new(
+            options.clone(),
+            stop.clone(),
+            inputs.key,
+            inputs.is_read_only_member,
+        );
+        let members = Arc::new(members);
+        let mut inbox = None;
+        let services = Arc::new_cyclic(|me: &Weak<Self>| {
+            let settings = service!(SettingsService [members] store);
+            let roles = service!(RoleService [
+                options, members, settings
+            ] tags, is_handing_over: false.into());
+            let volumes = service!(VolumeService [
+                options, members, settings, roles
+            ] wiring: me.clone(), state: Default::default());
+            let storage = VolumeTransferStorage {
+                volumes: volumes.clone(),
+                passes: passes.clone(),
+            };
+            let (transfers, transfer_inbox) = TransferService::new(Arc::new(storage));
+            inbox = Some(transfer_inbox);
+            let events = service!(EventService [
+                options, stop, members, volumes
+            ] state: Default::default());
+            let tokens = service!(TokenService [options, members, settings, volumes] secrets);
+            let messages = service!(MessageService [
+                options, stop, members, events
+            ] state: Default::default());
+            let approval = service!(ApprovalService [options, members]);
+            let objects = service!(ObjectService [
+                members, volumes
+            ] catalog, sync: Default::default());
+            let inventory = service!(InventoryService [
+                options, settings, objects
+            ] state: Default::default());
+            let keep = service!(KeepService [
+                options, members, roles, volumes, objects, inventory, transfers, scans, passes,
+                promise_book
+            ] state: Default::default());
+            let promises = service!(PromiseService [
+                options, members, roles, volumes, keep, promise_book
+            ] waiting: Default::default());
+            let placement = service!(PlacementService [
+                options, members, settings, roles, volumes, events, objects, inventory, keep,
+                promises, transfers, scans, passes
+            ] state: PlacementState::new());
+            let scrub = service!(ScrubService [
+                stop, volumes, objects, keep, passes
+            ] packs: Default::default());
+            let replication = service!(ReplicationService [
+                members, roles, volumes, messages, transfers, scans
+            ] queue, state: Default::default());
+            let levels = service!(LevelService [
+                stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
+                passes
+            ]);
+            let mirrors = service!(MirrorService [
+                options, members, settings, volumes, events, approval, replication
+            ]);
+            let retention = service!(RetentionService [
+                options, stop, members, settings, roles, volumes, objects, inventory, keep,
+                placement, replication, mirrors, transfers, scans, passes, promise_book
+            ] state: RetentionState::open(dir));
+            let handover = service!(HandoverService [
+                options, stop, members, settings, roles, volumes, objects, inventory, keep,
+                promises, placement, scrub, replication, retention, transfers, passes,
+                promise_book, folders
+            ] state: Default::default());
+            let history = service!(HistoryService [
+                options, members, volumes, objects, retention, handover
+            ]);
+            let health = service!(HealthService [
+                options, members, volumes, events, placement, scrub, replication, mirrors,
+                retention, handover, transfers, folders, jobs
+            ]);
+            Self {
+                options,
+                stop,
+                jobs,
+                transfers,
+                members,
+                settings,
+                roles,
+                volumes,
+                events,
+                tokens,
+                messages,
+                approval,
+                objects,
+                inventory,
+                keep,
+                promises,
+                placement,
+                scrub,
+                replication,
+                levels,
+                mirrors,
+                retention,
+                handover,
+                history,
+                health,
+                inherited_volumes: Mutex::new(inputs.inherited_volumes),
+                runtime: Handle::current(),
+                me: me.clone(),
+            }
+        });
+        let transfers = inbox.expect("new_cyclic has run its closure");
+        Ok((
+            services,
+            ServiceQueues {
+                replicator,
+                transfers,
+            },
+        ))
+    }
+
+    /// Starts the jobs that need the peer network, and must run before a volume opens. Returns the
+    /// job of the transfers, which the shutdown awaits.
+    pub(crate) fn connect(
+        self: &Arc<Self>,
+        (peers, events): (Arc<PeerNetwork>, mpsc::Receiver<PeerEvent>),
+        queues: ServiceQueues,
+    ) -> CommandResult<JoinHandle<()>> {
+        let jobs = &self.jobs;
+        self.members.connect(peers.clone());
+        self.retention.gossip_meetings();
+        let this = self.clone();
+        let inputs = Arc::new(tokio::sync::Mutex::new(ReplicatorInputs {
+            messages: queues.replicator,
+            events,
+            observe: Box::new(move |event| this.observe(event)),
+            has_run: false,
+        }));
+        jobs.spawn_for("replication", &self.replication, move |it| {
+            replication::run(it, inputs.clone())
+        });
+        let (service, to, stop) = (self.transfers.clone(), peers.clone(), self.stop.clone());
+        let mut inbox = Some(queues.transfers);
+        let transfers = jobs.spawn("transfers", move || {
+            let (service, to, stop, inbox) =
+                (service.clone(), to.clone(), stop.clone(), inbox.take());
+            async move {
+                service
+                    .run(to, inbox.expect("the transfers cannot restart"), stop)
+                    .await
+            }
+        });
+        jobs.spawn_for("large-file-scans", &self.keep, keep::run);
+        jobs.spawn_for("promises", &self.promises, promises::run);
+        jobs.spawn_for("settings", &self.settings, settings::run);
+        scrub::start(&self.scrub, jobs);
+        peers.set_state(VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
+        self.messages.publish_entries(&peers);
+        self.placement.publish_tags()?;
+        jobs.spawn_for("events", &self.events, events::run);
+        Ok(transfers)
+    }
+
+    /// Starts the jobs that rely on all volumes being open.
+    pub(crate) fn start_volume_jobs(&self) {
+        placement::start(&self.placement, &self.jobs);
+        handover::start(&self.handover, &self.jobs);
+        retention::start(&self.retention, &self.jobs);
+    }
+
+    /// Starts the mirrors, which must not push what a missed purge removes.
+    pub(crate) fn start_mirrors(&self) {
+        let jobs = self.jobs.clone();
+        self.jobs.spawn_for("mirrors", &self.mirrors, move |it| {
+            mirrors::run(it, jobs.clone())
+        });
+    }
+
+    /// Shows a change in the cell to the services that react to changes.
+    fn observe(&self, event: &PeerEvent) {
+        self.settings.store.observe(event);
+        self.objects.sync.observe(event);
+        self.placement.passes.observe(event);
+        self.handover.observe(event);
+        self.retention.observe(event);
+        self.events.observe(event);
+    }
+}
+
+impl VolumeWiring for Services {
+    fn open(&self, dir: &Path, name: &VolumeName) -> VolumeResult<Arc<Volume>> {
+        let identity = AuthorIdentity {
+            node: self.members.id(),
+            name: self.options.name.clone(),
+        };
+        let open = match lock(&self.inherited_volumes).remove(name) {
+            true => Volume::open_after_handover,
+            false => Volume::open_with_threshold,
+        };
+        let listener = Arc::new(CommitForwarder(self.me.clone()));
+        let volume = open(dir, name.clone(), identity, listener, LARGE_FILE_THRESHOLD)?;
+        let read_failed = self.scrub.packs.read_failed.clone();
+        volume
+            .repo()
+            .on_unreadable_object(move || read_failed.notify_one());
+        volume.set_fetcher(Arc::new(PeerContentFetcher {
+            keep: Arc::downgrade(&self.keep),
+            volume: name.clone(),
+            transfers: self.transfers.clone(),
+        }));
+        volume.set_replica_waiter(Arc::new(SyncWaiter {
+            levels: Arc::downgrade(&self.levels),
+            volume: name.clone(),
+            runtime: self.runtime.clone(),
+        }));
+        Ok(volume)
+    }
+
+    fn announce(&self, name: &VolumeName) {
+        self.keep.scans.request(name);
+        self.events.mark_volume(name);
+        let saved = self.replication.load_announcements(name);
+        self.replication
+            .send(ReplicatorMessage::Opened(name.clone(), saved));
+    }
+}
+
+/// Tells the services of a volume's commits. Runs on the volume's thread.
+struct CommitForwarder(Weak<Services>);
+
+impl CommitListener for CommitForwarder {
+    fn admitted(&self, volume: &VolumeName) {
+        if let Some(services) = self.0.upgrade() {
+            services.events.mark_volume(volume);
+        }
+    }
+
+    fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
+        if let Some(services) = self.0.upgrade() {
+            services.events.mark_volume(volume);
+            services.replication.send(ReplicatorMessage::Committed(
+                volume.clone(),
+                head.clone(),
+                pack,
+            ));
+        }
+    }
+
+    fn gaps_changed(&self) {
+        if let Some(services) = self.0.upgrade() {
+            services.retention.note_gaps();
+        }
+    }
+
+    fn wants_previews(&self) -> bool {
+        (self.0.upgrade()).is_some_and(|services| services.members.has_connected_peers())
+    }
+
+    fn previewed(&self, volume: &VolumeName, preview: FilePreview) {
+        if let Some(services) = self.0.upgrade() {
+            services.replication.flood_preview(volume, preview);
+        }
+    }
+}
