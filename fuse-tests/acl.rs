@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::fs::{XattrFlags, listxattr, setxattr};
 use rustix::io::Errno;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, run, tool, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, run, tool, wait_converged, wait_until};
 
 /// The uid of the user `nobody`.
 const USER: u32 = 65534;
@@ -76,11 +76,9 @@ fn wait_for_acl(node: &RunningNode, path: &str, wanted: &str) {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn acl_is_enforced_on_all_nodes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -143,11 +141,9 @@ fn acl_is_enforced_on_all_nodes() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn new_entries_inherit_the_default_acl() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let mut nodes = lab.cell(2);
     let (a, b) = (nodes.remove(0), nodes.remove(0));
@@ -225,11 +221,9 @@ fn new_entries_inherit_the_default_acl() {
     a.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn copy_tools_preserve_acls() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -293,11 +287,9 @@ fn copy_tools_preserve_acls() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn malformed_acl_is_rejected() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let node = lab.first("n1");
     node.write("f", "f");
@@ -326,11 +318,9 @@ fn malformed_acl_is_rejected() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn snapshots_and_restore_preserve_acls() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let node = lab.first("n1");
     fs::create_dir(node.at("d")).expect("made");
@@ -360,11 +350,9 @@ fn snapshots_and_restore_preserve_acls() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn setgid_directory_passes_its_group_to_new_entries() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = lab();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::harness::{
-    RunningNode, SOON, TestCluster, cellfs, fuse, program, run, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, cellfs, program, run, wait_converged, wait_until,
 };
 
 /// Fills the current directory with every kind of entry.
@@ -81,11 +81,9 @@ fn assert_whole(report: &Value) {
     assert_eq!(report["problems"], serde_json::json!([]));
 }
 
+#[needs::fuse]
 #[test]
 fn export_keeps_every_kind_of_entry() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     shell(node.dir(), &format!("{EVERY_KIND} mknod null c 1 3"));
@@ -106,11 +104,9 @@ fn export_keeps_every_kind_of_entry() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("edited", "one\n");
@@ -161,11 +157,9 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn running_node_fetches_what_its_disk_lacks() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     shell(a.dir(), "seq 900000 > large; echo small > small");
@@ -202,11 +196,9 @@ fn running_node_fetches_what_its_disk_lacks() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn export_selects_revisions_and_withholds_purged_versions() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     shell(
@@ -228,11 +220,9 @@ fn export_selects_revisions_and_withholds_purged_versions() {
     assert_eq!(shell(&lab.path("now"), "ls; cat f"), "a.o\nf\n2\n");
 }
 
+#[needs::fuse]
 #[test]
 fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     shell(node.dir(), EVERY_KIND);
@@ -274,11 +264,9 @@ fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
     assert_eq!(modes, "4000 750 1\n4000 440 2\n");
 }
 
+#[needs::fuse]
 #[test]
 fn export_goes_on_without_a_hung_node() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("file", "content");
@@ -287,11 +275,9 @@ fn export_goes_on_without_a_hung_node() {
     assert_eq!(shell(&lab.path("out"), "cat file"), "content");
 }
 
+#[needs::fuse]
 #[test]
 fn restored_node_refuses_a_cursor_from_after_the_backup() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let write = |node: &RunningNode, names: &[&str]| {
         for name in names {
@@ -324,11 +310,9 @@ fn restored_node_refuses_a_cursor_from_after_the_backup() {
     assert!(names.iter().all(|name| events.contains(name)), "{events}");
 }
 
+#[needs::fuse]
 #[test]
 fn members_hear_a_node_that_was_restored_after_a_run_with_a_wrong_clock() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     let (state, backup) = (b.state().to_owned(), lab.path("backup"));

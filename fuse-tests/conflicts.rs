@@ -97,11 +97,9 @@ fn conflict_copy_path(n: &RunningNode) -> String {
     copies[0]["path"].as_str().expect("a path").to_owned()
 }
 
+#[needs::fuse]
 #[test]
 fn conflict_is_listed_and_resolved_on_all_nodes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = create_conflict(&lab);
     let all = json(&a, &["conflicts"]);
@@ -176,11 +174,9 @@ fn conflict_is_listed_and_resolved_on_all_nodes() {
     assert!(String::from_utf8_lossy(&found.stdout).contains("from two"));
 }
 
+#[needs::fuse]
 #[test]
 fn conflict_is_resolved_by_node_or_in_an_editor() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = create_conflict(&lab);
     let copy = conflict_copy_path(&a);
@@ -274,11 +270,9 @@ fn conflict_is_resolved_by_node_or_in_an_editor() {
     assert_eq!(names(&b.at("d")), ["f.txt"]);
 }
 
+#[needs::fuse]
 #[test]
 fn concurrent_resolutions_are_both_kept() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = create_conflict(&lab);
     let copy = conflict_copy_path(&a);
@@ -336,11 +330,9 @@ fn create_dir_with_file(n: &RunningNode, name: &str) {
     fs::rename(n.at("new"), n.at("dir")).expect("renamed");
 }
 
+#[needs::fuse]
 #[test]
 fn merges_are_listed_with_undo_commands() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = diverge_and_merge(
         &lab,

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::harness::tree::same_soon;
-use crate::harness::{self, SOON, TestCluster, git, rounds, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, git, rounds, wait_converged, wait_until};
 
 /// Acknowledged operations in order: a path and the content, or `None` for a deletion.
 type AcknowledgedWrites = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
@@ -131,11 +131,9 @@ fn differs_by_change(is: &[u8], want: &[u8]) -> bool {
     is.len() == 150_000 && is[..100_000] == want[..100_000] && is[100_007..] == want[100_007..]
 }
 
+#[needs::fuse]
 #[test]
 fn killed_while_writing() {
-    if !harness::fuse() {
-        return;
-    }
     let kills = rounds("CELLFS_TEST_KILLS", 5);
     let lab = TestCluster::with_timeout(Duration::from_secs(120 + 10 * kills as u64));
     let mut nodes = lab.cell(2);
@@ -175,11 +173,9 @@ fn killed_while_writing() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn closed_files_survive_a_kill_without_fsync() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut node = lab.first("n1");
     for round in 0..5 {
@@ -203,11 +199,9 @@ fn closed_files_survive_a_kill_without_fsync() {
     git::fsck(&node.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn killed_receiver_catches_up() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");

@@ -30,6 +30,7 @@ fn cellfs(dir: &Path, args: &[&str]) -> Output {
         .expect("runs")
 }
 
+#[needs::fuse]
 #[test]
 fn umount_removes_dead_mounts() {
     let lab = TestCluster::new();
@@ -49,6 +50,7 @@ fn umount_removes_dead_mounts() {
     assert!(said.contains("is not a cellfs mount"), "{said}");
 }
 
+#[needs::fuse]
 #[test]
 fn mount_replaces_dead_mounts() {
     let lab = TestCluster::new();
@@ -74,11 +76,9 @@ fn mount_replaces_dead_mounts() {
 }
 
 /// A write during a restart either fails or reaches the volume.
+#[needs::fuse]
 #[test]
 fn restart_never_exposes_the_underlying_directory() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     let dir = a.dir().to_owned();

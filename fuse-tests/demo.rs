@@ -20,6 +20,7 @@ fn the_readme_prints_the_demonstration() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn the_demonstration_runs() {
     let home = tempfile::tempdir().expect("a folder");

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::time::Duration;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 
 /// Asserts that idle nodes create no commits for five seconds.
 fn assert_no_new_commits(nodes: &[&RunningNode]) {
@@ -24,11 +24,9 @@ fn wait_for_cover_commits(nodes: &[&RunningNode]) {
     wait_until(SOON, || !by_others(), || format!("{:?}", nodes[0].cell()));
 }
 
+#[needs::fuse]
 #[test]
 fn new_member_receives_writes_of_departed_node() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(4);
     let leaver = nodes.pop().expect("four");
@@ -65,11 +63,9 @@ fn new_member_receives_writes_of_departed_node() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn new_member_receives_earlier_writes_of_forgotten_node() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let gone = nodes.pop().expect("three");
@@ -96,11 +92,9 @@ fn new_member_receives_earlier_writes_of_forgotten_node() {
     drop(back);
 }
 
+#[needs::fuse]
 #[test]
 fn returning_node_delivers_head_of_forgotten_node() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let (c, b) = (nodes.pop().expect("three"), nodes.pop().expect("two"));
@@ -125,11 +119,9 @@ fn returning_node_delivers_head_of_forgotten_node() {
     wait_converged(&[&a, &b], "cell", SOON);
 }
 
+#[needs::fuse]
 #[test]
 fn head_replicates_after_its_announcement_is_lost() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));
@@ -147,11 +139,9 @@ fn head_replicates_after_its_announcement_is_lost() {
     wait_converged(&[&b, &late], "cell", SOON);
 }
 
+#[needs::fuse]
 #[test]
 fn leave_is_refused_with_unreplicated_writes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));

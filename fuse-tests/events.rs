@@ -12,7 +12,7 @@ use crate::harness::git::{commit_all, git};
 use crate::harness::observers::{
     BackgroundProcess, curl_route, fetch_route, parse_events, summary, url_token_header,
 };
-use crate::harness::{RunningNode, SOON, TestCluster, fuse, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
 
 fn stream(node: &RunningNode, query: &str, headers: &[&str], output: &Path) -> BackgroundProcess {
     let mut curl = curl_route(node, &format!("/v1/events{query}"));
@@ -34,11 +34,9 @@ fn versions(node: &RunningNode, args: &[&str]) -> Vec<Value> {
     parse_events(&node.cli(&[&once, args].concat()))
 }
 
+#[needs::fuse]
 #[test]
 fn every_version_arrives_once_across_a_kill_and_a_restart() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let token = url_token_header(&node, &["--write"]);
@@ -149,11 +147,9 @@ fn every_version_arrives_once_across_a_kill_and_a_restart() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn a_command_that_fails_hangs_or_is_killed_holds_nobody_up_and_loses_no_event() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "1");
@@ -234,11 +230,9 @@ fn a_command_that_fails_hangs_or_is_killed_holds_nobody_up_and_loses_no_event() 
     }
 }
 
+#[needs::fuse]
 #[test]
 fn a_stream_has_only_what_its_token_covers() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let create = |args: &[&str]| {

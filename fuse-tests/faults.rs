@@ -16,8 +16,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, XattrFlags, setxattr};
+use testkit::noise;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, git, rounds, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, git, rounds, wait_until};
 use ledger::{FolderModel, ModelEntry, XATTR};
 
 /// The system calls to fail and the error to return.
@@ -271,16 +272,6 @@ impl RecordingWriter<'_> {
     }
 }
 
-fn noise(seed: usize, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    let mut hasher = blake3::Hasher::new();
-    hasher
-        .update(&seed.to_le_bytes())
-        .finalize_xof()
-        .fill(&mut bytes);
-    bytes
-}
-
 /// Waits briefly for a commit, so that faults also hit the commit thread.
 fn pause(node: &RunningNode) {
     let end = Instant::now() + Duration::from_millis(400);
@@ -302,6 +293,7 @@ fn run_workload(
         failed: Vec::new(),
     };
     let p = |name: &str| format!("{below}/{name}");
+    let seed = seed as u64;
     w.mkdir(below);
     w.put(&p("small"), &noise(seed, 900));
     w.put(&p("large"), &noise(seed + 1, 300_000));
@@ -471,9 +463,6 @@ impl FaultSweep {
 }
 
 fn faults(calls: &'static str, paths: bool, sample: &[(&'static str, bool, &[usize])]) {
-    if !harness::fuse() {
-        return;
-    }
     let mut p = FaultSweep::new();
     for (error, stays, points) in sample {
         let fault = DiskFault {
@@ -487,6 +476,7 @@ fn faults(calls: &'static str, paths: bool, sample: &[(&'static str, bool, &[usi
     p.end();
 }
 
+#[needs::fuse]
 #[test]
 fn data_survives_when_fsync_fails() {
     let once: &[usize] = &[1, 2, 4, 7];
@@ -501,6 +491,7 @@ fn data_survives_when_fsync_fails() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn data_survives_when_write_fails() {
     faults(
@@ -514,6 +505,7 @@ fn data_survives_when_write_fails() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn data_survives_when_a_directory_operation_fails() {
     faults(
@@ -523,6 +515,7 @@ fn data_survives_when_a_directory_operation_fails() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn data_survives_when_resize_fails() {
     faults(
@@ -556,11 +549,9 @@ fn write_recovery_fixtures(node: &RunningNode) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+#[needs::fuse]
 #[test]
 fn recovery_serves_reads_and_resumes_after_enospc() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(3_600));
     let (mut waited, mut k) = (0, 0);
     loop {

@@ -43,11 +43,9 @@ fn fake_announcement(key: &NodeKey, cell: NodeId) -> Vec<u8> {
     postcard::to_extend(&(head, None::<Vec<u8>>), vec![1]).expect("encoded")
 }
 
+#[needs::fuse]
 #[test]
 fn silent_member_delays_replication_only_briefly() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
@@ -97,11 +95,9 @@ fn silent_member_delays_replication_only_briefly() {
     runtime.block_on(peers.shutdown());
 }
 
+#[needs::fuse]
 #[test]
 fn join_reports_initial_sync_progress() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     // Write enough incompressible data to span several progress reports.

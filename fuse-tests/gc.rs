@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::tree::same_soon;
 use crate::harness::{
-    self, RunningNode, SOON, TestCluster, cellfs, git, rounds, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, cellfs, git, rounds, wait_converged, wait_until,
 };
 
 /// Writes a small file and a file large enough to get a separate pack.
@@ -41,11 +41,9 @@ fn packs(node: &RunningNode) -> usize {
         .count()
 }
 
+#[needs::fuse]
 #[test]
 fn offline_peer_catches_up_after_gc() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
@@ -95,11 +93,9 @@ fn offline_peer_catches_up_after_gc() {
     assert_eq!(output.status.code(), Some(4), "no node, no work");
 }
 
+#[needs::fuse]
 #[test]
 fn edits_go_on_while_gc_runs() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
@@ -155,9 +151,6 @@ pub(crate) fn kill_at_syscall(node: &RunningNode, calls: &str, when: usize) -> C
 /// Runs `gc` once per entry of `points` and kills the node at that call. If a git child process
 /// reaches the count first, only git dies.
 fn sweep(calls: &str, points: &[usize]) {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
@@ -219,26 +212,27 @@ fn points(sample: &[usize]) -> Vec<usize> {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_fsync_of_a_gc() {
     sweep("fsync,fdatasync", &points(&[1, 3, 4, 5]));
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_rename_of_a_gc() {
     sweep("rename,renameat,renameat2", &points(&[1, 2, 3, 4]));
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_unlink_of_a_gc() {
     sweep("unlink,unlinkat", &points(&[1, 2, 3, 5]));
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_any_time_of_a_gc() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut node = lab.first("n1");
     let mut kept = BTreeMap::new();

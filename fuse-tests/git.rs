@@ -86,11 +86,9 @@ fn pull_edit_push(clone: &Path, line: &str) {
     git(clone, &["push", "-q", "origin", "main"]);
 }
 
+#[needs::fuse]
 #[test]
 fn long_history_can_be_pushed_cloned_and_extended() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(3);
     let all: Vec<&RunningNode> = nodes.iter().collect();
@@ -146,11 +144,9 @@ fn long_history_can_be_pushed_cloned_and_extended() {
     eprintln!("{n} commits after {pushes} rounds on 1200");
 }
 
+#[needs::fuse]
 #[test]
 fn a_push_makes_a_volume_with_tags_and_branches() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(3);
     let source = long_history(lab.path("source"), 300);
@@ -238,11 +234,9 @@ fn a_push_makes_a_volume_with_tags_and_branches() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn mount_writes_never_cause_push_rejection() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
@@ -272,11 +266,9 @@ fn mount_writes_never_cause_push_rejection() {
     wait_converged(&[a, b], "cell", SOON);
 }
 
+#[needs::fuse]
 #[test]
 fn a_refused_push_changes_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };

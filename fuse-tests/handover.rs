@@ -5,7 +5,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::harness::copies::{LONG, noise};
+use testkit::fresh_noise;
+
+use crate::harness::copies::LONG;
 use crate::harness::git::{self, git};
 use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
@@ -60,7 +62,7 @@ struct MixedContent {
 
 impl MixedContent {
     fn write(lab: &TestCluster, node: &RunningNode) -> Self {
-        let [old, current, object, pushed] = [(); 4].map(|()| noise(LEN));
+        let [old, current, object, pushed] = [(); 4].map(|()| fresh_noise(LEN));
         node.write("deleted.bin", &old);
         let old_path = format!(".cellfs/at/{}/deleted.bin", commit(node));
         fs::remove_file(node.at("deleted.bin")).expect("removed");
@@ -110,11 +112,9 @@ impl MixedContent {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn every_kind_of_content_moves_on_with_drain_and_leave() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let content = MixedContent::write(&lab, &a);
@@ -129,11 +129,9 @@ fn every_kind_of_content_moves_on_with_drain_and_leave() {
     drop(a);
 }
 
+#[needs::fuse]
 #[test]
 fn commands_that_give_content_up_name_all_of_it() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let content = MixedContent::write(&lab, &a);
@@ -151,14 +149,12 @@ fn commands_that_give_content_up_name_all_of_it() {
     content.assert_named_in(&messages(&forgotten));
 }
 
+#[needs::fuse]
 #[test]
 fn cached_copy_is_kept_once_it_is_the_last() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, bytes) = (join(&lab, &a, "b", "none"), noise(LEN));
+    let (b, bytes) = (join(&lab, &a, "b", "none"), fresh_noise(LEN));
     a.write("film.bin", &bytes);
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
@@ -172,14 +168,12 @@ fn cached_copy_is_kept_once_it_is_the_last() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, bytes) = (join(&lab, &a, "b", "none"), noise(LEN));
+    let (b, bytes) = (join(&lab, &a, "b", "none"), fresh_noise(LEN));
     a.write("film.bin", &bytes);
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
@@ -206,15 +200,13 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     wait_until(LONG, || is_kept(&b), || places(&b));
 }
 
+#[needs::fuse]
 #[test]
 fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let (b, c) = (join(&lab, &a, "b", "share"), join(&lab, &a, "c", "none"));
-    let bytes = noise(LEN);
+    let bytes = fresh_noise(LEN);
     a.write("film.bin", &bytes);
     a.cli(&["sync"]);
     let outputs = std::thread::scope(|scope| {
@@ -260,15 +252,13 @@ fn damage_largest_pack(packs: &Path) {
         .expect("written");
 }
 
+#[needs::fuse]
 #[test]
 fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
-    if !harness::fuse() {
-        return;
-    }
     for cancels_drain in [false, true] {
         let lab = TestCluster::new();
         let a = start_first(&lab, "a");
-        let (b, bytes) = (join(&lab, &a, "b", "share"), noise(LEN));
+        let (b, bytes) = (join(&lab, &a, "b", "share"), fresh_noise(LEN));
         a.write("film.bin", &bytes);
         a.cli(&["sync"]);
         // This makes `b` read its copy, and trust it for hours.
@@ -282,16 +272,14 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn content_that_is_stored_again_replaces_a_damaged_copy() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     // The first file is hashed ahead of its commit, and the last stays in a git pack.
     let sizes = [33 << 20, LEN, LEN, 200_000];
-    let [ahead, large, object, small] = sizes.map(noise);
+    let [ahead, large, object, small] = sizes.map(fresh_noise);
     let files = [
         ("ahead.bin", &ahead),
         ("large.bin", &large),
@@ -322,11 +310,9 @@ fn content_that_is_stored_again_replaces_a_damaged_copy() {
     assert!(a.try_cli(&["get", id.trim(), "-"]).stdout == object);
 }
 
+#[needs::fuse]
 #[test]
 fn restore_takes_back_the_writes_to_an_open_file() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("notes", "good");
@@ -340,17 +326,15 @@ fn restore_takes_back_the_writes_to_an_open_file() {
     assert_eq!(a.read("notes"), "good");
 }
 
+#[needs::fuse]
 #[test]
 fn restore_from_a_git_commit_leaves_what_git_does_not_know() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     fs::create_dir_all(a.at("d/empty/below")).expect("created");
     a.write(".gitignore", ".env\n");
     a.write("d/.env", "key");
-    a.write("d/film.bin", noise(LEN));
+    a.write("d/film.bin", fresh_noise(LEN));
     a.write("d/private", "one");
     fs::set_permissions(a.at("d/private"), fs::Permissions::from_mode(0o600)).expect("changed");
     commit(&a);
@@ -375,11 +359,9 @@ fn restore_from_a_git_commit_leaves_what_git_does_not_know() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let b = join(&lab, &a, "b", "share");
@@ -387,7 +369,7 @@ fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
     git(&work, &["lfs", "install", "--local"]);
     git(&work, &["lfs", "track", "*.raw"]);
     let push_version = |branch: &str, flags: &[&str]| {
-        fs::write(work.join("side.raw"), noise(LEN)).expect("written");
+        fs::write(work.join("side.raw"), fresh_noise(LEN)).expect("written");
         git::commit_all(&work, "side");
         let (url, target) = (a.url("cell"), format!("HEAD:refs/heads/{branch}"));
         git(&work, &[&["push"], flags, &[&url, &target]].concat());
@@ -418,14 +400,12 @@ fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
     wait_for_exit_code(0);
 }
 
+#[needs::fuse]
 #[test]
 fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    let bytes = noise(200_000);
+    let bytes = fresh_noise(200_000);
     a.write("small", &bytes);
     a.cli(&["sync"]);
     let packs = b.repo("cell").join("objects/pack");
@@ -436,15 +416,13 @@ fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
     assert!(fs::read(b.at("small")).expect("read") == bytes);
 }
 
+#[needs::fuse]
 #[test]
 fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let b = join(&lab, &a, "b", "share");
-    a.write("log.bin", noise(LEN));
+    a.write("log.bin", fresh_noise(LEN));
     let file = fs::OpenOptions::new().write(true).open(a.at("log.bin"));
     let file = file.expect("opened");
     let writer = std::thread::spawn(move || {
@@ -469,16 +447,14 @@ fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn a_volume_that_the_asked_node_lacks_counts() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let b = join(&lab, &a, "b", "share");
     b.cli(&["volume", "create", "media", "--nodes", "b"]);
-    let (path, bytes) = (lab.path("object"), noise(LEN));
+    let (path, bytes) = (lab.path("object"), fresh_noise(LEN));
     fs::write(&path, &bytes).expect("written");
     let id = b.cli(&["add", "--volume", "media", path.to_str().expect("UTF-8")]);
     assert_names(&refusal(&a, &["drain", "b"]), &["volume media"]);
@@ -502,15 +478,13 @@ fn a_volume_that_the_asked_node_lacks_counts() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn an_added_object_spreads_even_in_a_volume_without_commits() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     a.cli(&["volume", "create", "store"]);
-    fs::write(lab.path("object"), noise(LEN)).expect("written");
+    fs::write(lab.path("object"), fresh_noise(LEN)).expect("written");
     let id = a.cli(&[
         "add",
         "--volume",
@@ -523,11 +497,9 @@ fn an_added_object_spreads_even_in_a_volume_without_commits() {
     wait_until(LONG, has_arrived, || format!("{:?}", stat()));
 }
 
+#[needs::fuse]
 #[test]
 fn sync_covers_objects_and_branches_and_refuses_what_stays_here() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     let b = join(&lab, &a, "b", "share");
@@ -546,21 +518,19 @@ fn sync_covers_objects_and_branches_and_refuses_what_stays_here() {
     assert!(fs::read(b.at("side.raw")).expect("read") == content.ids[1].1);
 }
 
+#[needs::fuse]
 #[test]
 fn restore_brings_back_what_it_can_and_spoils_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
     fs::create_dir(a.at("p")).expect("created");
     a.write("p/text", "one");
     a.write("p/key", "hunter2");
     a.write("p/env", "shared");
-    a.write("p/film.bin", noise(LEN));
-    a.write("p/moved.bin", noise(LEN));
+    a.write("p/film.bin", fresh_noise(LEN));
+    a.write("p/moved.bin", fresh_noise(LEN));
     let old = commit(&a);
-    let (film, moved) = (noise(LEN), noise(LEN));
+    let (film, moved) = (fresh_noise(LEN), fresh_noise(LEN));
     a.write("p/film.bin", &film);
     a.write("p/moved.bin", &moved);
     fs::rename(a.at("p/moved.bin"), a.at("p/renamed.bin")).expect("renamed");
@@ -603,13 +573,11 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     assert_names(&refusal(&a, &restore("p/text")), &["mv p OTHER"]);
 }
 
+#[needs::fuse]
 #[test]
 fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
-    let (a, film) = (start_first(&lab, "a"), noise(LEN));
+    let (a, film) = (start_first(&lab, "a"), fresh_noise(LEN));
     for (path, text) in [
         (".gitignore", "hidden"),
         ("hidden", "kept"),
@@ -636,11 +604,9 @@ fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
     assert!(fs::read(a.at("film.bin")).expect("read") == film);
 }
 
+#[needs::fuse]
 #[test]
 fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("notes", "one");
@@ -677,14 +643,12 @@ fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
     a.wait_for("notes", "one");
 }
 
+#[needs::fuse]
 #[test]
 fn snapshots_move_to_a_node_that_joined_after_the_cut() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (bytes, later) = (noise(LEN), |days: u32| format!("+{days}d"));
+    let (bytes, later) = (fresh_noise(LEN), |days: u32| format!("+{days}d"));
     a.write("film.bin", &bytes);
     commit(&a);
     let a = a.stop().clock_ahead(&later(3)).start();

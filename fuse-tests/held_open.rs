@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 const LINES: usize = 40;
 
@@ -43,11 +43,9 @@ fn hold_open_during(
     (nodes, held)
 }
 
+#[needs::fuse]
 #[test]
 fn edits_of_different_lines_merge() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let there = text("THERE 0000", "line 0039");
     let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
@@ -69,11 +67,9 @@ fn edits_of_different_lines_merge() {
     assert_eq!(names, 2, "no conflict copy");
 }
 
+#[needs::fuse]
 #[test]
 fn edits_of_the_same_line_create_a_conflict_copy() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let there = text("line 0000", "THERE 0039");
     let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
@@ -98,11 +94,9 @@ fn edits_of_the_same_line_create_a_conflict_copy() {
     assert!(conflicts.contains("\"f\""), "listed: {conflicts}");
 }
 
+#[needs::fuse]
 #[test]
 fn writes_after_a_remote_edit_merge_without_conflict() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let there = text("THERE 0000", "line 0039");
     let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
@@ -121,11 +115,9 @@ fn writes_after_a_remote_edit_merge_without_conflict() {
     assert_eq!(names, 2, "no copy after copy");
 }
 
+#[needs::fuse]
 #[test]
 fn a_remote_delete_loses_against_an_edit() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (nodes, held) = hold_open_during(&lab, |a| fs::remove_file(a.at("f")).expect("removed"));
     drop(held);
@@ -144,11 +136,9 @@ fn a_remote_delete_loses_against_an_edit() {
     wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
 }
 
+#[needs::fuse]
 #[test]
 fn a_reader_keeps_the_version_that_it_opened() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -171,11 +161,9 @@ fn a_reader_keeps_the_version_that_it_opened() {
     assert!(&all[..got] == old.as_bytes(), "{got} bytes");
 }
 
+#[needs::fuse]
 #[test]
 fn opening_a_small_file_prefills_the_page_cache() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     let bytes = text("first", "last").repeat(30);

@@ -34,11 +34,9 @@ fn file_history(n: &RunningNode, path: &str) -> Vec<(String, String)> {
     list.iter().map(|e| (what(e), text(&e["path"]))).collect()
 }
 
+#[needs::fuse]
 #[test]
 fn a_file_is_followed_through_moves_deletes_and_restores() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -113,11 +111,9 @@ fn a_file_is_followed_through_moves_deletes_and_restores() {
     assert!(said.contains("in no mounted folder"), "{said}");
 }
 
+#[needs::fuse]
 #[test]
 fn diff_compares_two_revisions() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", lines("first", "last"));
@@ -175,11 +171,9 @@ fn diff_compares_two_revisions() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn restore_recreates_a_directory_tree() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -278,11 +272,9 @@ fn restore_recreates_a_directory_tree() {
     git::fsck(&repo);
 }
 
+#[needs::fuse]
 #[test]
 fn snapshots_are_read_only_directories() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     fs::create_dir(a.at("d")).expect("made");
@@ -402,11 +394,9 @@ fn snapshots_are_read_only_directories() {
     assert_eq!(std::io::read_to_string(held).expect("read"), big);
 }
 
+#[needs::fuse]
 #[test]
 fn git_refs_name_snapshots_and_reserved_name_is_rejected() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "one");

@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::fs::{FallocateFlags, copy_file_range};
 use rustix::io::Errno;
 
-use crate::harness::{self, SOON, TestCluster, run, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, run, wait_converged, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -27,11 +27,9 @@ fn extents(f: &File) -> Vec<(u64, u64)> {
     out
 }
 
+#[needs::fuse]
 #[test]
 fn data_is_never_reported_as_a_hole() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let path = node.at("sparse");
@@ -105,11 +103,9 @@ fn data_is_never_reported_as_a_hole() {
 }
 
 /// A reopened large file uses passthrough if the kernel supports it.
+#[needs::fuse]
 #[test]
 fn seek_and_copy_see_passthrough_writes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);

@@ -5,13 +5,13 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use testkit::{fill_seeded, fresh_noise};
 
 use crate::harness::copies::{
-    LONG, copy_on_node, keepers, noise, run_pin_command, wait_for_copy, wait_for_drop,
-    wait_for_file, wait_for_same, where_file, where_report,
+    LONG, copy_on_node, keepers, run_pin_command, wait_for_copy, wait_for_drop, wait_for_file,
+    wait_for_same, where_file, where_report,
 };
-use crate::harness::seeds::fill_seeded;
-use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -22,16 +22,14 @@ fn read_range(node: &RunningNode, path: &str, at: usize, len: usize) -> Vec<u8> 
     bytes
 }
 
+#[needs::fuse]
 #[test]
 fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
     let b = b.args(["--keep", "pinned"]).start();
-    let bytes = noise(40 * MIB);
+    let bytes = fresh_noise(40 * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
     wait_for_file(&b, "large", bytes.len());
@@ -85,17 +83,15 @@ fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
     wait_for_copy(&a, "large", &b, false);
 }
 
+#[needs::fuse]
 #[test]
 fn unpinned_local_file_is_dropped_once_replicated() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let b = lab
         .node("b")
         .args(["--keep", "pinned", "--cache-size", "9M"]);
     let b = b.start();
-    let files: Vec<Vec<u8>> = (0..4).map(|_| noise(6 * MIB)).collect();
+    let files: Vec<Vec<u8>> = (0..4).map(|_| fresh_noise(6 * MIB)).collect();
     for (n, bytes) in files.iter().enumerate() {
         b.write(&format!("f{n}"), bytes);
     }
@@ -147,11 +143,9 @@ fn unpinned_local_file_is_dropped_once_replicated() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn files_are_kept_by_the_nodes_with_their_tag() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let ticket = a.invite(2);
@@ -165,7 +159,7 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
         ".gitattributes",
         "*.bin keep=archive,ssd\n*.iso keep=archive\n",
     );
-    let (bin, iso) = (noise(5 * MIB), noise(5 * MIB));
+    let (bin, iso) = (fresh_noise(5 * MIB), fresh_noise(5 * MIB));
     a.write("x.bin", &bin);
     a.write("x.iso", &iso);
     for n in [&b, &c] {
@@ -195,17 +189,15 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
     wait_for_copy(&a, "x.iso", &b, false);
 }
 
+#[needs::fuse]
 #[test]
 fn scrub_repairs_damaged_chunks_from_a_peer() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let bytes = noise(12 * MIB);
+    let bytes = fresh_noise(12 * MIB);
     a.write("large", &bytes);
     wait_for_file(b, "large", bytes.len());
     wait_for_copy(b, "large", b, true);
@@ -236,11 +228,9 @@ fn scrub_repairs_damaged_chunks_from_a_peer() {
 }
 
 /// Two nodes drop the same file concurrently, while a random node may be paused or killed.
+#[needs::fuse]
 #[test]
 fn concurrent_drops_leave_one_copy() {
-    if !harness::fuse() {
-        return;
-    }
     let rounds = rounds("CELLFS_TEST_DROPS", 3);
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + 60 * rounds as u64));
     let a = lab.first("a");
@@ -249,7 +239,7 @@ fn concurrent_drops_leave_one_copy() {
     let mut outcomes = [0; 3];
     for round in 0..rounds {
         let name = format!("f{round}");
-        let bytes = noise(5 * MIB);
+        let bytes = fresh_noise(5 * MIB);
         nodes[round % 2].write(&name, &bytes);
         for n in &nodes {
             wait_for_file(n, &name, bytes.len());

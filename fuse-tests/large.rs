@@ -5,18 +5,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::harness::seeds::fill_seeded;
+use testkit::{fill_seeded, fresh_noise};
+
 use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 pub(crate) const MIB: usize = 1 << 20;
 /// Timeout for transferring about 64 MiB while other tests run.
 const LONG: Duration = Duration::from_secs(300);
-
-pub(crate) fn noise(len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    fill_seeded(&mut bytes);
-    bytes
-}
 
 /// Returns the bytes of large files downloaded since the node started.
 pub(crate) fn downloaded_bytes(node: &RunningNode) -> u64 {
@@ -77,17 +72,15 @@ fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
     wait_until(LONG, is_it, || format!("{path} on {}", node.name()));
 }
 
+#[needs::fuse]
 #[test]
 fn duplicate_chunks_are_stored_and_sent_once() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let mut bytes = noise(rounds("CELLFS_TEST_SAME_MIB", 24).max(24) * MIB);
+    let mut bytes = fresh_noise(rounds("CELLFS_TEST_SAME_MIB", 24).max(24) * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
     wait_for_bytes(b, "large", &bytes);
@@ -95,7 +88,7 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     let once = downloaded_bytes(b);
     assert!((len..len + len / 100).contains(&once), "{once} of {len}");
     // A change in the middle.
-    bytes[20 * MIB..][..4096].copy_from_slice(&noise(4096));
+    bytes[20 * MIB..][..4096].copy_from_slice(&fresh_noise(4096));
     let file = File::options()
         .write(true)
         .open(a.at("large"))
@@ -148,17 +141,15 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn sparse_file_over_2_gib_replicates() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let (at, text) = ((2 << 30) + 5, noise(3 * MIB));
+    let (at, text) = ((2 << 30) + 5, fresh_noise(3 * MIB));
     let file = File::create(a.at("sparse")).expect("made");
     file.write_all_at(b"begins", 0).expect("written");
     file.write_all_at(&text, at).expect("written");
@@ -193,11 +184,9 @@ fn sparse_file_over_2_gib_replicates() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn transfer_survives_kill_of_either_node() {
-    if !harness::fuse() {
-        return;
-    }
     let rounds = rounds("CELLFS_TEST_LARGE_KILLS", 2);
     let lab = TestCluster::with_timeout(Duration::from_secs(600 + 20 * rounds as u64));
     let mut nodes = lab.cell(2);
@@ -205,7 +194,7 @@ fn transfer_survives_kill_of_either_node() {
     let mut a = nodes.pop().expect("one");
     let begin = Instant::now();
     for round in 0..rounds {
-        let bytes = noise(24 * MIB + round * 1000);
+        let bytes = fresh_noise(24 * MIB + round * 1000);
         let name = format!("large{}", round % 3);
         a.write(&name, &bytes);
         // Commit first: a file that is only in the journal is not transferred.
@@ -229,14 +218,12 @@ fn transfer_survives_kill_of_either_node() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn unavailable_content_fails_without_blocking_other_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
-    let bytes = noise(6 * MIB);
+    let bytes = fresh_noise(6 * MIB);
     a.write("large", &bytes);
     a.wait_committed();
     // Simulate the loss of the chunk store.
@@ -263,13 +250,11 @@ fn unavailable_content_fails_without_blocking_other_files() {
     wait_for_bytes(&b, "large", &bytes);
 }
 
+#[needs::fuse]
 #[test]
 fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
     /// A version that arrives as a commit gets an inode number below this.
     const FIRST_ALLOCATED_INODE: u64 = 1 << 63;
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let open = |node: &RunningNode, reads| {

@@ -7,8 +7,9 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use cellfs::control::wire::{LayoutEntry, LayoutReport, ObjectPage, SlotReport};
 use rustix::fs::{XattrFlags, setxattr};
+use testkit::fresh_noise;
 
-use crate::harness::copies::{LONG, keepers, noise, wait_for_same, where_file};
+use crate::harness::copies::{LONG, keepers, wait_for_same, where_file};
 use crate::harness::{self, RunningNode, TestCluster, wait_until};
 
 const LEN: usize = 20_000;
@@ -57,7 +58,7 @@ fn write_files(node: &RunningNode, attributes: &str, count: usize) -> Vec<(Strin
     node.write(".gitattributes", format!("*.bin large=1K\n{attributes}"));
     node.wait_committed();
     let files: Vec<_> = (0..count)
-        .map(|n| (format!("{n}.bin"), noise(LEN)))
+        .map(|n| (format!("{n}.bin"), fresh_noise(LEN)))
         .collect();
     files
         .iter()
@@ -66,11 +67,9 @@ fn write_files(node: &RunningNode, attributes: &str, count: usize) -> Vec<(Strin
     files
 }
 
+#[needs::fuse]
 #[test]
 fn copies_follow_nodes_that_join_die_and_leave() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let files = write_files(&nodes[0], "", 24);
@@ -129,16 +128,14 @@ fn copies_follow_nodes_that_join_die_and_leave() {
     refused(&nodes[1], &["leave"], "too few nodes remain");
 }
 
+#[needs::fuse]
 #[test]
 fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b, c]: [_; 3] = lab.cell(3).try_into().expect("three");
     a.cli(&["replicas", "2", "--heal-after", "1h"]);
     let source = lab.path("object");
-    fs::write(&source, noise(LEN)).expect("written");
+    fs::write(&source, fresh_noise(LEN)).expect("written");
     let id = a.cli(&["add", source.to_str().expect("UTF-8"), "--on", "2"]);
     let id = id.trim();
     let owners = json::<SlotReport>(&a, &["slot", id]).owners;
@@ -176,11 +173,9 @@ fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
     refused(&a, &["get", id, "-"], "was deleted");
 }
 
+#[needs::fuse]
 #[test]
 fn rules_full_disks_and_objects_decide_the_owners() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     for (name, args) in [
@@ -228,7 +223,7 @@ fn rules_full_disks_and_objects_decide_the_owners() {
 
     nodes[0].cli(&["replicas", "2"]);
     let source = lab.path("object");
-    fs::write(&source, noise(LEN)).expect("written");
+    fs::write(&source, fresh_noise(LEN)).expect("written");
     let id = thin.cli(&[
         "add",
         source.to_str().expect("UTF-8"),
@@ -252,11 +247,9 @@ fn rules_full_disks_and_objects_decide_the_owners() {
     refused(&nodes[0], &["get", id, "-"], "was deleted");
 }
 
+#[needs::fuse]
 #[test]
 fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [host, other]: [_; 2] = lab.cell(2).try_into().expect("two");
     host.cli(&["tags", "--set", "archive"]);
@@ -274,7 +267,7 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     };
     let (on_host, on_guest) = (mount(&at_host), mount(&at_guest));
     host.cli(&on_host.each_ref().map(String::as_str));
-    let film = noise(5 << 20);
+    let film = fresh_noise(5 << 20);
     fs::write(at_host.join("film"), &film).expect("written");
     assert!(
         host.cli(&["sync", "--volume", "media"])
@@ -303,14 +296,12 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn a_damaged_small_file_is_repaired_while_it_is_read() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
-    let bytes = noise(1 << 20);
+    let bytes = fresh_noise(1 << 20);
     a.write("small", &bytes);
     a.cli(&["sync", "--timeout", "90s", "--volume", "cell"]);
     let packs = b.repo("cell").join("objects/pack");

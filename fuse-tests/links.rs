@@ -18,11 +18,9 @@ fn link_count(at: &Path) -> u64 {
     fs::symlink_metadata(at).map_or(0, |m| m.nlink())
 }
 
+#[needs::fuse]
 #[test]
 fn hard_links_share_an_inode_on_all_nodes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let a = nodes.remove(0);
@@ -74,11 +72,9 @@ fn hard_links_share_an_inode_on_all_nodes() {
     git::fsck(&repo);
 }
 
+#[needs::fuse]
 #[test]
 fn tools_that_use_hard_links_work() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     let sh = |script: &str| {

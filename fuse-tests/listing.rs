@@ -19,7 +19,7 @@ use rustix::io::Errno;
 
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, rounds, run, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, git, rounds, run, wait_converged, wait_until,
 };
 
 /// Lists a directory with a small buffer. Returns the cookies of every occurrence of a name.
@@ -35,11 +35,9 @@ fn list_with_cookies(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
     out
 }
 
+#[needs::fuse]
 #[test]
 fn stable_entries_are_listed_once_during_changes() {
-    if !harness::fuse() {
-        return;
-    }
     let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
@@ -111,11 +109,9 @@ fn stable_entries_are_listed_once_during_changes() {
 }
 
 /// Half of the entries are replaced in the middle of a listing.
+#[needs::fuse]
 #[test]
 fn stable_entries_are_listed_once_after_bulk_change() {
-    if !harness::fuse() {
-        return;
-    }
     let names = rounds("CELLFS_TEST_LISTED", 600);
     let lab = TestCluster::new();
     let node = lab.first("n1");
@@ -182,11 +178,9 @@ fn stable_entries_are_listed_once_after_bulk_change() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn names_with_arbitrary_bytes_replicate() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (a, b) = (nodes.remove(0), nodes.remove(0));
@@ -266,11 +260,9 @@ fn read_events(watch: &std::os::fd::OwnedFd) -> Vec<(String, ReadFlags)> {
     out
 }
 
+#[needs::fuse]
 #[test]
 fn inotify_reports_local_changes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     fs::create_dir(node.at("d")).expect("made");
@@ -316,11 +308,9 @@ fn inotify_reports_local_changes() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn find_newer_sees_local_and_remote_changes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -352,11 +342,9 @@ fn find_newer_sees_local_and_remote_changes() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn tmpfile_and_birth_time_are_reported_as_unsupported() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let flags = OFlags::TMPFILE | OFlags::RDWR;

@@ -44,11 +44,9 @@ fn wait_for_warning(node: &RunningNode, text: &str) -> String {
     find().expect("it is still there")
 }
 
+#[needs::fuse]
 #[test]
 fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     shell(
@@ -102,11 +100,9 @@ fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
     git::fsck(&a.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn only_a_save_moves_an_entry_to_the_other_side() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];
@@ -172,11 +168,9 @@ setpriv --reuid 1000 --regid 1000 --clear-groups sh -c 'echo x >>setid; mkdir ow
 find . -mindepth 1 -printf '%P %y %m %U:%G %l' \( -type d -o -printf ' %n %s' \) -printf '\n' | LC_ALL=C sort
 "#;
 
+#[needs::fuse]
 #[test]
 fn local_directory_behaves_like_the_disk() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let expected = shell(&lab.dir("plain"), WORKLOAD);
     let node = lab.first("a");
@@ -189,11 +183,9 @@ fn local_directory_behaves_like_the_disk() {
     wait_for_paths(&stored, "unlinked");
 }
 
+#[needs::fuse]
 #[test]
 fn local_paths_work_without_root_and_passthrough() {
-    if !harness::fuse() {
-        return;
-    }
     let _device = FuseDeviceGuard::open_to_all();
     let lab = TestCluster::new();
     let (user, dir) = (UnprivilegedUser::new(&lab), lab.mount_point("mnt"));
@@ -217,11 +209,9 @@ fn commit_rule(node: &RunningNode) {
     fs::create_dir(node.at("local")).expect("created");
 }
 
+#[needs::fuse]
 #[test]
 fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit_rule(&node);
@@ -254,11 +244,9 @@ fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
     wait_for_paths(&node.state().join("volumes/cell/local/unlinked"), "");
 }
 
+#[needs::fuse]
 #[test]
 fn suggestions_name_large_generated_directories() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     shell(

@@ -11,18 +11,16 @@ use crate::harness::mirrors::{
     add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
 };
 use crate::harness::observers::{fetch_route, wait_for_health};
-use crate::harness::{SOON, TestCluster, free_port, fuse, wait_until};
+use crate::harness::{SOON, TestCluster, free_port, wait_until};
 
 fn commit_file(clone: &Path, name: &str, text: &str) -> String {
     fs::write(clone.join(name), text).expect("written");
     commit_all(clone, name)
 }
 
+#[needs::fuse]
 #[test]
 fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
-    if !fuse() {
-        return;
-    }
     let (lab, port) = (TestCluster::new(), free_port());
     let (node, server) = (lab.first("n1"), server_repository(&lab, "trunk"));
     let (url, cell_url) = (format!("git://127.0.0.1:{port}/a.git"), node.url("cell"));
@@ -131,11 +129,9 @@ fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
     assert_eq!(send_webhook(&node, &secret, "Gitea", "push"), 403);
 }
 
+#[needs::fuse]
 #[test]
 fn credentials_reach_the_server_and_nothing_else() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.node("n1").args(["--log", "cellfs=trace"]).start();
     let server = lab.first("server");

@@ -3,15 +3,15 @@
 use std::fs::{self, File};
 use std::process::Command;
 
-use crate::harness::copies::{noise, wait_for_same};
-use crate::harness::observers::{BackgroundProcess, fetch_route, wait_for_health};
-use crate::harness::{SOON, TestCluster, fuse, run, tool, wait_converged, wait_until};
+use testkit::fresh_noise;
 
+use crate::harness::copies::wait_for_same;
+use crate::harness::observers::{BackgroundProcess, fetch_route, wait_for_health};
+use crate::harness::{SOON, TestCluster, run, tool, wait_converged, wait_until};
+
+#[needs::fuse]
 #[test]
 fn health_and_metrics_follow_disks_members_and_copies() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = lab.mount_point("n1.state");
     run(Command::new("mount")
@@ -52,7 +52,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
     wait_for_health(&small, "green", &[]);
     watch.wait_for_event("disk-ok n1");
 
-    full.write("large", noise(5 << 20));
+    full.write("large", fresh_noise(5 << 20));
     full.wait_committed();
     wait_converged(&[&small, &full], "cell", SOON);
     wait_for_health(&small, "yellow", &["copy-missing"]);
@@ -73,7 +73,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
     wait_for_health(&small, "green", &[]);
 
     // The count of bytes includes every connection since the start.
-    let second = noise(5 << 20);
+    let second = fresh_noise(5 << 20);
     full.write("large", &second);
     wait_for_same(std::slice::from_ref(&small), "large", &second);
     let _full = full.stop().start();

@@ -15,11 +15,9 @@ fn is_mounted(dir: &Path) -> bool {
         .any(|l| l.contains(&dir) && l.contains(" fuse.cellfs "))
 }
 
+#[needs::fuse]
 #[test]
 fn mount_returns_when_the_folder_answers() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let dir = lab.mount_point("mnt");
     let state = lab.path("state");
@@ -53,11 +51,9 @@ fn mount_returns_when_the_folder_answers() {
     assert!(out.status.success(), "{out:?}");
 }
 
+#[needs::fuse]
 #[test]
 fn the_join_line_stays_the_same_until_it_is_used() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let ticket = |output: &str| {
         let line = output.lines().find(|l| l.starts_with("join "));
@@ -89,11 +85,9 @@ fn the_join_line_stays_the_same_until_it_is_used() {
     drop(other);
 }
 
+#[needs::fuse]
 #[test]
 fn two_mounts_of_one_volume_stay_coherent() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let other = lab.mount_point("other");
@@ -128,11 +122,9 @@ fn two_mounts_of_one_volume_stay_coherent() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn read_only_mount_rejects_writes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
@@ -166,11 +158,9 @@ fn options(dir: &Path) -> String {
     line.split(' ').nth(5).expect("options").to_owned()
 }
 
+#[needs::fuse]
 #[test]
 fn mount_options_are_applied() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("run", "#!/bin/sh\ntrue\n");
@@ -199,11 +189,9 @@ fn mount_options_are_applied() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn binary_works_as_mount_helper() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let helper = lab.path("mount.cellfs");
     std::os::unix::fs::symlink(harness::program(), &helper).expect("linked");
@@ -238,11 +226,9 @@ fn binary_works_as_mount_helper() {
     assert_eq!(bad.status.code(), Some(2), "{bad:?}");
 }
 
+#[needs::fuse]
 #[test]
 fn mounts_of_different_volumes_are_independent() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("here", "cell");
@@ -265,11 +251,9 @@ fn mounts_of_different_volumes_are_independent() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn mount_replaces_the_dead_mount_after_a_kill() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
@@ -291,11 +275,9 @@ fn mount_replaces_the_dead_mount_after_a_kill() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn remount_works_after_external_umount() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
@@ -311,11 +293,9 @@ fn remount_works_after_external_umount() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn state_directory_and_port_are_exclusive() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let state = node.state().display().to_string();

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
+use testkit::SeededRng;
 
 use crate::harness::tree::{assert_same, manifest};
 use crate::harness::{self, RunningNode, TestCluster, git, rounds};
@@ -17,9 +18,6 @@ const LARGE_ABOVE: u64 = 4 << 20;
 /// Runs a test body on a mounted node. Then checks the folder after a restart, `git fsck`, and the
 /// content of a clone.
 fn with_node(what: impl FnOnce(&RunningNode)) {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     what(&node);
@@ -67,6 +65,7 @@ fn errno(r: std::io::Result<impl Sized>) -> Option<i32> {
     r.err().and_then(|e| e.raw_os_error())
 }
 
+#[needs::fuse]
 #[test]
 fn create_write_read() {
     with_node(|n| {
@@ -110,6 +109,7 @@ fn create_write_read() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn read_and_write_at_random() {
     with_node(|n| {
@@ -122,13 +122,8 @@ fn read_and_write_at_random() {
             .truncate(true)
             .open(n.at("f"))
             .expect("made");
-        let mut seed = 1u64;
-        let mut next = |below: usize| {
-            seed = seed
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            usize::try_from(seed >> 33).expect("small") % below
-        };
+        let mut rng = SeededRng::new(1);
+        let mut next = |bound: usize| rng.below(bound);
         let mut len = 0;
         for round in 0..400u32 {
             let (at, size) = (next(290_000), next(10_000));
@@ -166,6 +161,7 @@ fn read_and_write_at_random() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn truncate() {
     with_node(|n| {
@@ -190,6 +186,7 @@ fn truncate() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn rename_files_and_directories() {
     with_node(|n| {
@@ -246,6 +243,7 @@ fn rename_files_and_directories() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn rename_with_flags() {
     with_node(|n| {
@@ -286,6 +284,7 @@ fn rename_with_flags() {
 }
 
 /// Every `fallocate` mode gives the same content as on the local file system.
+#[needs::fuse]
 #[test]
 fn fallocate_matches_local_file_system() {
     use rustix::fs::FallocateFlags as F;
@@ -331,6 +330,7 @@ fn fallocate_matches_local_file_system() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn unlink_while_open() {
     with_node(|n| {
@@ -358,6 +358,7 @@ fn unlink_while_open() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn directories() {
     with_node(|n| {
@@ -384,6 +385,7 @@ fn directories() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn symlinks() {
     with_node(|n| {
@@ -411,6 +413,7 @@ fn symlinks() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn modes() {
     with_node(|n| {
@@ -439,6 +442,7 @@ fn modes() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn times() {
     with_node(|n| {
@@ -491,6 +495,7 @@ fn times() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn many_entries() {
     let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
@@ -536,6 +541,7 @@ fn many_entries() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn mapped_memory() {
     with_node(|n| {
@@ -573,6 +579,7 @@ m[0:4] = b'last'; m.flush(); m.close()
 }
 
 /// Stores to a private mapping never reach the file, with or without passthrough.
+#[needs::fuse]
 #[test]
 fn a_private_mapping_changes_no_file() {
     with_node(|n| {
@@ -604,6 +611,7 @@ assert open(p, 'rb').read() == b'a' * size
     });
 }
 
+#[needs::fuse]
 #[test]
 fn statfs_and_fsync() {
     with_node(|n| {
@@ -629,6 +637,7 @@ fn statfs_and_fsync() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn hard_link_works_or_reports_unsupported() {
     with_node(|n| {
@@ -646,6 +655,7 @@ fn hard_link_works_or_reports_unsupported() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn ordinary_programs() {
     with_node(|n| {
@@ -674,6 +684,7 @@ python3 -c 'import sqlite3; c=sqlite3.connect("db"); c.execute("create table t(x
     });
 }
 
+#[needs::fuse]
 #[test]
 fn a_folder_and_its_copy_are_the_same() {
     with_node(|n| {

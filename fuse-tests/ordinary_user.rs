@@ -105,11 +105,9 @@ fn mounts(dir: &Path) -> Vec<String> {
     mine.map(str::to_owned).collect()
 }
 
+#[needs::fuse]
 #[test]
 fn mounts_writes_reads_and_unmounts() {
-    if !harness::fuse() {
-        return;
-    }
     assert!(
         rustix::process::geteuid().is_root(),
         "this test becomes another user, which needs root; CELLFS_NO_FUSE=1 skips"

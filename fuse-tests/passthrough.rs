@@ -3,11 +3,8 @@
 //! `programs/passed.py` performs the file operations. A mapping in Rust would need `unsafe`, and
 //! Python's `mmap` module would keep a descriptor open.
 
-#[path = "passthrough/bits.rs"]
 mod bits;
-#[path = "passthrough/mapped.rs"]
 mod mapped;
-#[path = "passthrough/names.rs"]
 mod names;
 
 use std::fs;
@@ -161,11 +158,9 @@ fn count_requests(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u
     (writes, requests(pid) - before)
 }
 
+#[needs::fuse]
 #[test]
 fn only_large_files_use_passthrough() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     write_committed(&node, "written", WRITE_THRESHOLD_LINES);
@@ -184,11 +179,9 @@ fn only_large_files_use_passthrough() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn unprivileged_mount_works_without_passthrough() {
-    if !harness::fuse() {
-        return;
-    }
     let _device = FuseDeviceGuard::open_to_all();
     let lab = TestCluster::new();
     let user = UnprivilegedUser::new(&lab);
@@ -236,11 +229,9 @@ fn unprivileged_mount_works_without_passthrough() {
     user.cellfs(&["umount", "--all"]);
 }
 
+#[needs::fuse]
 #[test]
 fn two_mounts_share_a_backing_file() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -321,11 +312,9 @@ fn deleted_open_bytes(top: &Path) -> u64 {
     used.saturating_sub(named.expect("a number"))
 }
 
+#[needs::fuse]
 #[test]
 fn repeated_opens_leak_no_descriptors_or_backing_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = lab.mount_point("n1.state");
     harness::run(

@@ -28,11 +28,9 @@ const EXPECTED_FAILURES: [(&str, &str); 0] = [];
 /// The minimum number of passing cases. Fewer means that the suite did not run fully.
 const CASES_MIN: usize = 375;
 
+#[needs::fuse]
 #[test]
 fn pjdfstest_finds_nothing_while_another_node_writes() {
-    if !harness::fuse() {
-        return;
-    }
     let program = tool("pjdfstest");
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
@@ -80,11 +78,9 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
     git::fsck(&repo);
 }
 
+#[needs::fuse]
 #[test]
 fn running_executable_cannot_be_truncated() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     let program = a.at("sleep");

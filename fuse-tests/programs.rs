@@ -8,8 +8,9 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use testkit::{fresh_noise, read_seed};
+
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::seeds::read_seed;
 use crate::harness::{
     self, RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
 };
@@ -178,11 +179,9 @@ impl FsxRun {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn fsx_finds_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let steps = rounds("CELLFS_TEST_FSX", 1_000);
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
@@ -205,11 +204,9 @@ impl Drop for KillOnDrop {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn sqlite_loses_no_transaction() {
-    if !harness::fuse() {
-        return;
-    }
     const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
     let lab = long_running_cluster();
     let mut nodes = lab.cell(2);
@@ -282,11 +279,9 @@ fn assert_alike(lab: &TestCluster, a: &Path, b: &Path) {
     assert!(same, "tar sees other things in {x} than in {y}");
 }
 
+#[needs::fuse]
 #[test]
 fn rsync_and_tar_keep_everything() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -323,11 +318,9 @@ fn rsync_and_tar_keep_everything() {
     converge_and_fsck(nodes);
 }
 
+#[needs::fuse]
 #[test]
 fn git_works_in_a_folder() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -345,7 +338,7 @@ fn git_works_in_a_folder() {
         fill(directory);
     }
     // Incompressible data makes the pack large enough for passthrough.
-    fs::write(origin.join("binary"), harness::copies::noise(1_200_000)).expect("written");
+    fs::write(origin.join("binary"), fresh_noise(1_200_000)).expect("written");
     let old = git::commit_all(&origin, "one");
     fs::remove_dir_all(origin.join("code/removed")).expect("removed");
     fs::rename(origin.join("code/renamed"), origin.join("moved")).expect("renamed");
@@ -378,11 +371,9 @@ fn git_works_in_a_folder() {
     converge_and_fsck(nodes);
 }
 
+#[needs::fuse]
 #[test]
 fn programs_are_built_in_a_folder() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -450,11 +441,9 @@ const STRESSORS: &str = "chmod chown copy-file dentry dir dup fallocate fcntl fi
     fstat getdent hdd io iomix lockf mmap open readahead rename seek sendfile symlink sync-file \
     utime xattr";
 
+#[needs::fuse]
 #[test]
 fn stress_ng_finds_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let program = tool("stress-ng");
     let lab = long_running_cluster();
     let nodes = lab.cell(2);
@@ -548,11 +537,9 @@ fn lines(many: usize) -> Vec<u8> {
 
 /// Maps a file, closes the descriptor and stores to the mapping. Then applies the events in
 /// different orders.
+#[needs::fuse]
 #[test]
 fn a_mapped_file_keeps_synced_stores() {
-    if !harness::fuse() {
-        return;
-    }
     use MappedFileEvent::{Evicted, Killed, RemoteEdit, Synced};
     let lab = long_running_cluster();
     let mut nodes = lab.cell(2);

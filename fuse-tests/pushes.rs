@@ -20,11 +20,9 @@ fn assert_refused(clone: &Path, words: &[&str], cause: &str) {
     assert!(!output.status.success() && text.contains(cause), "{text}");
 }
 
+#[needs::fuse]
 #[test]
 fn the_first_branch_is_the_default_until_a_command_changes_it() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (work, url) = (init(lab.path("work")), nodes[0].url("cell"));
@@ -79,11 +77,9 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
     fsck(&nodes[1].repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn only_another_push_causes_a_refusal() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     let (work, url) = (init(lab.path("work")), node.url("cell"));
@@ -114,11 +110,9 @@ fn only_another_push_causes_a_refusal() {
     assert_refused(&work, &["push", "--force-with-lease"], "stale info");
 }
 
+#[needs::fuse]
 #[test]
 fn volumes_that_the_first_release_broke_recover() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/pushes/broken-volumes.tar.gz");

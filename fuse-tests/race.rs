@@ -16,15 +16,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use testkit::read_seed;
+
 use crate::harness::account::{
     LossDetector, assert_none, failures, format_counts, history, missing_from_history, scan_mount,
 };
 use crate::harness::edits::{ALL, EditLedger, LINE, LedgerWriter, LineToken, SaveStyle, files};
-use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, rounds, wait_converged, wait_until,
-};
+use crate::harness::{RunningNode, SOON, TestCluster, git, rounds, wait_converged, wait_until};
 
 /// The number of rounds between checks.
 const STEP: usize = 10;
@@ -135,11 +134,9 @@ fn lab(count: usize) -> TestCluster {
     TestCluster::with_timeout(Duration::from_secs(240 + count as u64))
 }
 
+#[needs::fuse]
 #[test]
 fn concurrent_editors_lose_no_lines() {
-    if !harness::fuse() {
-        return;
-    }
     let count = all_rounds(ALL.len() * ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
@@ -233,11 +230,9 @@ fn has(text: &[u8], token: LineToken) -> bool {
 /// The number of temporary conflict copies allowed.
 const COPIES_MAX: usize = 3;
 
+#[needs::fuse]
 #[test]
 fn open_log_merges_with_remote_edits() {
-    if !harness::fuse() {
-        return;
-    }
     let edits = [SaveStyle::InPlace, SaveStyle::Renamed, SaveStyle::Truncated];
     let (most, blind) = race_log_with_edits(&edits, 30, false);
     // An edit that replaces unread lines while the log grows may add a conflict copy.
@@ -245,30 +240,24 @@ fn open_log_merges_with_remote_edits() {
     assert!(most <= allowed, "{most} copies, {blind} blind edits");
 }
 
+#[needs::fuse]
 #[test]
 fn open_log_survives_remote_appends() {
-    if !harness::fuse() {
-        return;
-    }
     race_log_with_edits(&ALL, 0, false);
 }
 
+#[needs::fuse]
 #[test]
 fn open_log_survives_local_and_remote_edits() {
-    if !harness::fuse() {
-        return;
-    }
     let edits = [SaveStyle::InPlace, SaveStyle::Renamed, SaveStyle::Truncated];
     race_log_with_edits(&edits, 30, true);
 }
 
 const RECORDS: usize = 64;
 
+#[needs::fuse]
 #[test]
 fn open_record_file_never_mixes_versions() {
-    if !harness::fuse() {
-        return;
-    }
     let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);

@@ -5,11 +5,9 @@ use std::time::Instant;
 use crate::harness::tree::{assert_rsync_same, copy, real_tree};
 use crate::harness::{self, SOON, TestCluster, git, rounds, wait_converged};
 
+#[needs::fuse]
 #[test]
 fn a_copied_tree_is_the_same_on_three_nodes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let from = lab.path("tree");
     let files = real_tree(&from, rounds("CELLFS_TEST_FILES", 400));
@@ -39,11 +37,9 @@ fn a_copied_tree_is_the_same_on_three_nodes() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn tree_rename_and_deletion_replicate() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let from = lab.path("tree");
     real_tree(&from, rounds("CELLFS_TEST_FILES", 150));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cellfs::control::client::ControlClient;
 
 use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
 };
 use crate::programs::FsxRun;
 
@@ -63,11 +63,9 @@ fn check(a: &RunningNode, b: &RunningNode, times: usize) {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn open_files_survive_restart() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
@@ -99,11 +97,9 @@ fn open_files_survive_restart() {
     git::fsck(&repo);
 }
 
+#[needs::fuse]
 #[test]
 fn fsx_notices_no_restart() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(1200));
     let nodes = lab.cell(2);
     let most = rounds("CELLFS_TEST_RESTARTS", 4);
@@ -122,11 +118,9 @@ fn fsx_notices_no_restart() {
     nodes.into_iter().for_each(|n| drop(n.stop()));
 }
 
+#[needs::fuse]
 #[test]
 fn a_kill_after_a_restart_loses_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
@@ -156,11 +150,9 @@ fn a_kill_after_a_restart_loses_nothing() {
     b.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn restart_rejects_an_unusable_binary() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "text");

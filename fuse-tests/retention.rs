@@ -13,8 +13,9 @@ use std::process::Command;
 
 use cellfs::control::wire::{ExpiryReport, LogEntry, RetentionReport, VolumeGcReport};
 use serde::de::DeserializeOwned;
+use testkit::fresh_noise;
 
-use crate::harness::copies::{noise, wait_for_copy, wait_for_same};
+use crate::harness::copies::{wait_for_copy, wait_for_same};
 use crate::harness::git::{self, git};
 use crate::harness::tree::{chunk_bytes, disk_use};
 use crate::harness::{
@@ -90,23 +91,21 @@ fn file_log(node: &RunningNode, path: &str) -> Vec<LogEntry> {
     json_field(node, &args, "log")
 }
 
+#[needs::fuse]
 #[test]
 fn disk_use_returns_to_one_version_and_then_to_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let len = rounds("CELLFS_TEST_VERSION_MIB", 8) << 20;
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     a.cli(&["retention", "--keep-within", "1 day"]);
-    let mut content = noise(len);
+    let mut content = fresh_noise(len);
     for version in 0..rounds("CELLFS_TEST_VERSIONS", 6) {
         // Whole versions are stored as containers, and edits in packs.
         if version % 3 == 0 {
-            content = noise(len);
+            content = fresh_noise(len);
             a.write("film", &content);
         } else {
-            let (part, at) = (noise(len / 4), version % 4 * (len / 4));
+            let (part, at) = (fresh_noise(len / 4), version % 4 * (len / 4));
             content[at..][..part.len()].copy_from_slice(&part);
             let file = File::options().write(true).open(a.at("film"));
             (file.expect("opened").write_all_at(&part, at as u64)).expect("written");
@@ -148,15 +147,13 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn history_commands_name_the_policy_and_kept_versions_still_restore() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, ".gitattributes", ATTRIBUTES);
-    let [first, last_of_day, current] = [(); 3].map(|()| noise(200_000));
+    let [first, last_of_day, current] = [(); 3].map(|()| fresh_noise(200_000));
     commit(&node, "a.bin", &first);
     commit(&node, "a.bin", &last_of_day);
     let node = days_later(node.stop(), 2);
@@ -199,26 +196,24 @@ fn history_commands_name_the_policy_and_kept_versions_still_restore() {
     assert!(fs::read(node.at("a.bin")).expect("read") == last_of_day);
 }
 
+#[needs::fuse]
 #[test]
 fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").args(["--keep", "pinned"]).join(&a.invite(1));
     let b = b.start();
     a.cli(&["retention", "--keep-within", "1d"]);
     commit(&a, ".gitattributes", ATTRIBUTES);
-    let [renamed, own] = [(); 2].map(|()| noise(100_000));
+    let [renamed, own] = [(); 2].map(|()| fresh_noise(100_000));
     a.write("renamed.bin", &renamed);
-    a.write("deleted.bin", noise(100_000));
+    a.write("deleted.bin", fresh_noise(100_000));
     commit(&a, "notes", "1\n2\n3\n4\n5\n");
     wait_converged(&[&a, &b], "cell", SOON);
     let b = b.stop();
     wait_for_peer(&a, "unreachable");
     gc(&a);
-    commit(&a, "unseen.bin", noise(100_000));
+    commit(&a, "unseen.bin", fresh_noise(100_000));
     a.write("notes", "one\n2\n3\n4\n5\n");
     for name in ["renamed.bin", "deleted.bin", "unseen.bin"] {
         remove(&a, name);
@@ -259,17 +254,15 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
     wait_for_copy(&nodes[0], "new-name.bin", &nodes[0], true);
 }
 
+#[needs::fuse]
 #[test]
 fn wrong_clock_or_open_file_on_another_node_deletes_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").args(["--keep", "pinned"]).join(&a.invite(1));
     let b = b.start();
     commit(&a, ".gitattributes", ATTRIBUTES);
-    let content = noise(100_000);
+    let content = fresh_noise(100_000);
     commit(&a, "open.bin", &content);
     wait_converged(&[&a, &b], "cell", SOON);
     let mut open = File::open(b.at("open.bin")).expect("opened");
@@ -296,11 +289,9 @@ fn wrong_clock_or_open_file_on_another_node_deletes_nothing() {
     assert!(chunk_bytes(&a) < 50_000);
 }
 
+#[needs::fuse]
 #[test]
 fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     let work = git::init(lab.path("work"));
@@ -308,7 +299,7 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     git(&work, &["lfs", "install", "--local"]);
     git(&work, &["lfs", "track", "*.bin"]);
     let commit_version = || {
-        let content = noise(100_000);
+        let content = fresh_noise(100_000);
         fs::write(work.join("a.bin"), &content).expect("written");
         git::commit_all(&work, "version");
         let id = git(&work, &["lfs", "ls-files", "--long"])[..64].to_owned();
@@ -322,7 +313,7 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     let on_branch = [commit_version(), commit_version()];
     git(&work, &["push", "-q", "origin", "side"]);
     let add = |name: &str| {
-        let (path, content) = (lab.path(name), noise(100_000));
+        let (path, content) = (lab.path(name), fresh_noise(100_000));
         fs::write(&path, &content).expect("written");
         let id = node.cli(&["add", path.to_str().expect("UTF-8")]);
         (id.trim().to_owned(), content)
@@ -359,21 +350,19 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     assert!(on_branch.iter().all(is_readable));
 }
 
+#[needs::fuse]
 #[test]
 fn kill_during_a_deletion_loses_no_kept_content() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut node = lab.first("a");
     let calls = ["unlink,unlinkat", "fsync,fdatasync"];
     for turn in 0..rounds("CELLFS_TEST_EXPIRY_KILLS", 4) {
         node.cli(&["retention", "--keep-all"]);
         // The old version is a container, and the only holder of half of the new version's chunks.
-        let mut content = noise(5 << 20);
+        let mut content = fresh_noise(5 << 20);
         commit(&node, "film", &content);
         content.truncate(2 << 20);
-        content.extend(noise(3 << 20));
+        content.extend(fresh_noise(3 << 20));
         let mut file = File::options().write(true).open(node.at("film"));
         (file.as_mut().expect("opened").write_all(&content)).expect("written");
         drop(file);
@@ -395,11 +384,9 @@ fn kill_during_a_deletion_loses_no_kept_content() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let setup = lab.node("n1");
     let archive = "fuse-tests/retention/first-release.tar.gz";

@@ -52,11 +52,9 @@ fn timed_start(setup: TestNodeBuilder) -> (RunningNode, Duration) {
     (node, begin.elapsed())
 }
 
+#[needs::fuse]
 #[test]
 fn a_large_volume_mounts_quickly() {
-    if !harness::fuse() {
-        return;
-    }
     let files = rounds("CELLFS_TEST_VOLUME_FILES", 2_000);
     let timeout = Duration::from_secs(240) + Duration::from_millis(files as u64);
     let lab = TestCluster::with_timeout(timeout);
@@ -137,11 +135,9 @@ fn packs(repo: &Path) -> BTreeMap<PathBuf, Vec<String>> {
         .collect()
 }
 
+#[needs::fuse]
 #[test]
 fn exactly_the_new_objects_are_sent() {
-    if !harness::fuse() {
-        return;
-    }
     let files = rounds("CELLFS_TEST_SENT_FILES", 1_000);
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let from = wide_repository(lab.path("from"), files);
@@ -221,11 +217,9 @@ fn requests(log: &Path) -> Vec<Vec<u8>> {
     all
 }
 
+#[needs::fuse]
 #[test]
 fn a_quiet_folder_serves_stat_from_the_kernel_cache() {
-    if !harness::fuse() {
-        return;
-    }
     let seconds = rounds("CELLFS_TEST_STATS_S", 2) as u64;
     let (files, rounds) = (50, 20);
     let lab = TestCluster::new();

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::SeekFrom;
 use sha2::Digest;
+use testkit::fresh_noise;
 
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, RunningNode, TestCluster, rounds, wait_until};
-use crate::large::{MIB, chunk_store_bytes, downloaded_bytes, noise, wait_for_downloads};
+use crate::large::{MIB, chunk_store_bytes, downloaded_bytes, wait_for_downloads};
 
 /// The memory limit of a node, regardless of file size.
 const MEMORY_MIB: u64 = 300;
@@ -67,11 +68,9 @@ fn assert_little_memory(nodes: &[&RunningNode]) {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn a_file_of_any_size_transfers_in_bounded_memory() {
-    if !harness::fuse() {
-        return;
-    }
     let mib = rounds("CELLFS_TEST_LARGE_MIB", 192);
     let lab = TestCluster::with_timeout(4 * transfer_timeout(mib));
     let nodes = lab.cell(2);
@@ -82,7 +81,7 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     let mut hash = sha2::Sha256::new();
     let mut file = File::create(a.at("large")).expect("made");
     for _ in 0..mib {
-        let part = noise(MIB);
+        let part = fresh_noise(MIB);
         hash.update(&part);
         file.write_all(&part).expect("written");
     }
@@ -105,11 +104,9 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     assert_little_memory(&[a, b]);
 }
 
+#[needs::fuse]
 #[test]
 fn a_sparse_file_written_at_random_transfers_only_data() {
-    if !harness::fuse() {
-        return;
-    }
     let mib = rounds("CELLFS_TEST_SPARSE_MIB", 384);
     let lab = TestCluster::with_timeout(4 * transfer_timeout(mib));
     let nodes = lab.cell(2);
@@ -121,9 +118,9 @@ fn a_sparse_file_written_at_random_transfers_only_data() {
     // Write a random extent per stride, so that extents never overlap.
     let stride = len / count as u64;
     let extents = (0..count as u64).map(|n| {
-        let random = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
+        let random = u64::from_le_bytes(fresh_noise(8).try_into().expect("8 bytes"));
         let at = n * stride + random % (stride - PART as u64);
-        (at, noise(PART))
+        (at, fresh_noise(PART))
     });
     let extents: Vec<(u64, Vec<u8>)> = extents.collect();
     let (begin, wire) = (Instant::now(), loopback());
@@ -188,11 +185,9 @@ fn a_sparse_file_written_at_random_transfers_only_data() {
     assert_little_memory(&[a, b]);
 }
 
+#[needs::fuse]
 #[test]
 fn a_file_that_grows_is_read_as_a_valid_prefix() {
-    if !harness::fuse() {
-        return;
-    }
     let seconds = rounds("CELLFS_TEST_GROW_S", 6);
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + 2 * seconds as u64));
     let nodes = lab.cell(2);
@@ -217,7 +212,7 @@ fn a_file_that_grows_is_read_as_a_valid_prefix() {
             let reader_lags =
                 || !saw_growth.load(Ordering::SeqCst) && begin.elapsed() < harness::SOON;
             while written.load(Ordering::SeqCst) < target || reader_lags() {
-                let part = noise(PART);
+                let part = fresh_noise(PART);
                 let at = written.load(Ordering::SeqCst);
                 reference.write_all_at(&part, at).expect("written");
                 written.store(at + PART as u64, Ordering::SeqCst);
@@ -238,7 +233,7 @@ fn a_file_that_grows_is_read_as_a_valid_prefix() {
             let before = lens.last().copied().unwrap_or(0);
             assert!(len >= before, "{before} became {len}");
             // Check the start, a random range and the end.
-            let random = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
+            let random = u64::from_le_bytes(fresh_noise(8).try_into().expect("8 bytes"));
             let parts = [
                 (0, 4 << 20),
                 (random % len.max(1), 1 << 20),

@@ -4,10 +4,11 @@ use std::fs;
 use std::io::Write;
 
 use serde_json::Value;
+use testkit::fresh_noise;
 
-use crate::harness::copies::{LONG, noise};
+use crate::harness::copies::LONG;
 use crate::harness::observers::fetch_route;
-use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
+use crate::harness::{RunningNode, TestCluster, wait_converged, wait_until};
 
 const PHOTO_BYTES: usize = 500_000;
 
@@ -29,16 +30,14 @@ fn sent_bytes(node: &RunningNode) -> usize {
     bytes.expect("a count")
 }
 
+#[needs::fuse]
 #[test]
 fn transfers_go_on_after_pauses_and_kills() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, mut b) = start_pair(&lab);
     b.cli(&["pause"]);
     let names = ["1.jpg", "2.jpg", "3.jpg", "4.jpg", "film.bin"];
-    let files = names.map(|name| (name, noise(PHOTO_BYTES)));
+    let files = names.map(|name| (name, fresh_noise(PHOTO_BYTES)));
     for (name, bytes) in &files {
         a.write(name, bytes);
     }
@@ -86,14 +85,12 @@ fn transfers_go_on_after_pauses_and_kills() {
     assert_eq!(a.start().read("offline"), "written in the pause");
 }
 
+#[needs::fuse]
 #[test]
 fn edits_and_text_cost_few_bytes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = start_pair(&lab);
-    let mut document = noise(2_000_000);
+    let mut document = fresh_noise(2_000_000);
     let count = |name: &str, bytes: &[u8], change: &dyn Fn()| {
         let before = sent_bytes(&a);
         change();
@@ -109,7 +106,7 @@ fn edits_and_text_cost_few_bytes() {
     // A commit catches the temporary file of a save.
     document.splice(500_000..500_000, *b"another line");
     assert!(send("document.tmp", &document) < document.len() / 20);
-    let mut growing = noise((4 << 20) - 1000);
+    let mut growing = fresh_noise((4 << 20) - 1000);
     assert!(send("growing", &growing) > growing.len());
     let log: String = (0..200_000)
         .map(|n| format!("request {n} succeeded\n"))

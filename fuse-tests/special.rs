@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
-use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
 
 fn make(at: &Path, kind: FileType, mode: u32, device: (u32, u32)) {
     let device = makedev(device.0, device.1);
@@ -21,11 +21,9 @@ fn mode_and_rdev(at: &Path) -> Option<(u32, u64)> {
     Some((m.mode(), m.rdev()))
 }
 
+#[needs::fuse]
 #[test]
 fn special_files_work_and_replicate() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let a = nodes.remove(0);
@@ -96,11 +94,9 @@ fn special_files_work_and_replicate() {
     assert_eq!(error.raw_os_error(), Some(libc::EACCES));
 }
 
+#[needs::fuse]
 #[test]
 fn chown_clears_set_id_bits_like_local_file_system() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let kinds = [

@@ -5,9 +5,6 @@
 
 // The trace parser is shared with the power-loss tests.
 #[expect(dead_code, reason = "some of it is for the replay")]
-#[path = "../integration/power/trace.rs"]
-mod trace;
-
 use std::ffi::OsString;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -15,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use sha2::Digest;
 
-use crate::harness::{self, TestCluster, git};
-use trace::{SyscallTrace, TracedCall};
+use crate::harness::trace::{self, SyscallTrace, TracedCall};
+use crate::harness::{TestCluster, git};
 
 /// The delay added to every fsync.
 const FSYNC_DELAY: Duration = Duration::from_millis(150);
@@ -99,9 +96,6 @@ fn assert_durable_before_visible(
     fsyncs: f64,
     durable: fn(&SyscallTrace, usize) -> usize,
 ) {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").under(strace(&log)).start();
@@ -128,22 +122,22 @@ fn assert_durable_before_visible(
     );
 }
 
+#[needs::fuse]
 #[test]
 fn no_announcement_before_a_small_commit_is_durable() {
     assert_durable_before_visible("the edit that is looked for", 1.0, small_commit);
 }
 
+#[needs::fuse]
 #[test]
 fn no_announcement_before_a_large_commit_is_durable() {
     let line = "an edit that is too large for the journal\n";
     assert_durable_before_visible(&line.repeat((70 << 10) / line.len() + 1), 3.0, large_commit);
 }
 
+#[needs::fuse]
 #[test]
 fn no_ok_to_a_push_before_its_objects_are_durable() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").under(strace(&log)).start();

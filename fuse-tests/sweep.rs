@@ -11,15 +11,6 @@ use crate::harness::{
     self, RunningNode, SOON, TestCluster, TestNodeBuilder, git, rounds, wait_converged,
 };
 
-fn strace() -> bool {
-    let there = std::process::Command::new("strace")
-        .arg("-V")
-        .output()
-        .is_ok();
-    assert!(there, "strace is not installed: apt-get install strace");
-    there
-}
-
 /// Configures the node to be killed at the `when`-th of `calls`.
 fn killed_at(setup: TestNodeBuilder, calls: &str, when: usize, out: &Path) -> TestNodeBuilder {
     let args: Vec<OsString> = vec![
@@ -116,9 +107,7 @@ fn check(node: &RunningNode, kept: &[(String, String)]) {
 
 /// Kills at every `step`-th call up to `most`, until a run completes.
 fn sweep(calls: &str, step: usize, most: usize) {
-    if !harness::fuse() || !strace() {
-        return;
-    }
+    harness::tool("strace");
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     nodes[0].write("first", "first");
@@ -166,24 +155,28 @@ fn bounds(step: usize, most: usize) -> (usize, usize) {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_fsync() {
     let (step, most) = bounds(7, 40);
     sweep("fsync,fdatasync", step, most);
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_rename() {
     let (step, most) = bounds(5, 24);
     sweep("rename,renameat,renameat2", step, most);
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_removal() {
     let (step, most) = bounds(2, 12);
     sweep("unlink,unlinkat", step, most);
 }
 
+#[needs::fuse]
 #[test]
 fn killed_at_each_write() {
     let (step, most) = bounds(47, 230);

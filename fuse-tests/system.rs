@@ -1,11 +1,8 @@
 //! The folder under conditions that the operating system sets: limits, unusual disks, signals and
 //! mount options. The programs that use the folder are in `programs/system_calls.py`.
 
-#[path = "system/calls.rs"]
 mod calls;
-#[path = "system/disks.rs"]
 mod disks;
-#[path = "system/mounting.rs"]
 mod mounting;
 
 use std::path::Path;

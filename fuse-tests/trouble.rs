@@ -7,16 +7,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::mount::{MountFlags, mount, mount_remount};
+use testkit::fresh_noise;
 
 use crate::harness::{
-    self, RunningNode, SOON, TestCluster, TestNodeBuilder, git, run, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, TestNodeBuilder, git, run, wait_converged, wait_until,
 };
-
-fn noise(bytes: usize) -> Vec<u8> {
-    let mut b = vec![0; bytes];
-    getrandom::fill(&mut b).expect("randomness");
-    b
-}
 
 fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut f = fs::File::create(path)?;
@@ -24,11 +19,9 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     f.sync_all()
 }
 
+#[needs::fuse]
 #[test]
 fn full_disk_loses_no_data_and_recovers() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = lab.mount_point("a.state");
     let flags = MountFlags::empty();
@@ -40,7 +33,7 @@ fn full_disk_loses_no_data_and_recovers() {
     let mut kept = Vec::new();
     let refused = loop {
         let name = format!("f{}", kept.len());
-        let bytes = noise(500 << 10);
+        let bytes = fresh_noise(500 << 10);
         match write_durably(&a.at(&name), &bytes) {
             Ok(()) => kept.push((name, bytes)),
             Err(e) => break e,
@@ -92,7 +85,7 @@ fn fill(a: &RunningNode, kept: &mut Vec<(String, Vec<u8>)>) {
     for size in [700_000, 150_000, 20_000, 900, 5] {
         while refused < 3 {
             let name = format!("f{}", kept.len());
-            let bytes = noise(size);
+            let bytes = fresh_noise(size);
             match write_durably(&a.at(&name), &bytes) {
                 Ok(()) => {
                     kept.push((name, bytes));
@@ -125,15 +118,13 @@ fn free_and_total_bytes(path: &Path) -> (u64, u64) {
     (s.f_bavail * s.f_frsize, s.f_blocks * s.f_frsize)
 }
 
+#[needs::fuse]
 #[test]
 fn start_on_full_disk_is_read_only_until_space_is_freed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = small_ext4(&lab, 56);
     let others = disk.join("of-others");
-    fs::write(&others, noise(28 << 20)).expect("room");
+    fs::write(&others, fresh_noise(28 << 20)).expect("room");
     let state = disk.join("state");
     let mut setup = lab.node("a");
     setup.state = state;
@@ -218,11 +209,9 @@ fn held_over_a_restart(
     (of_held, by_path)
 }
 
+#[needs::fuse]
 #[test]
 fn files_must_be_reopened_after_stop_or_kill() {
-    if !harness::fuse() {
-        return;
-    }
     let not_connected = Some(libc::ENOTCONN);
     let (held, by_path) = held_over_a_restart(RunningNode::stop);
     assert_eq!(held, vec![not_connected; 3], "after an end in order");
@@ -233,11 +222,9 @@ fn files_must_be_reopened_after_stop_or_kill() {
     assert_eq!(by_path, not_connected);
 }
 
+#[needs::fuse]
 #[test]
 fn clock_skew_is_reported_and_does_not_block_writes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").clock_ahead("+1h").join(&a.invite(1)).start();

@@ -7,11 +7,9 @@ use std::time::Duration;
 use crate::harness::tree::same_soon;
 use crate::harness::{self, SOON, TestCluster, git, wait_converged, wait_until};
 
+#[needs::fuse]
 #[test]
 fn create_edit_rename_delete() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
@@ -66,11 +64,9 @@ fn create_edit_rename_delete() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn concurrent_writes_converge() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
@@ -96,11 +92,9 @@ fn concurrent_writes_converge() {
     same_soon(a.dir(), b.dir());
 }
 
+#[needs::fuse]
 #[test]
 fn offline_node_catches_up() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let c = nodes.pop().expect("three");
@@ -129,11 +123,9 @@ fn offline_node_catches_up() {
     wait_converged(&all, "cell", SOON);
 }
 
+#[needs::fuse]
 #[test]
 fn successive_edits_reach_the_second_node() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
@@ -146,11 +138,9 @@ fn successive_edits_reach_the_second_node() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn nothing_is_committed_when_nothing_is_written() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(3);
     for n in &nodes {

@@ -16,11 +16,9 @@ use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until}
 const PATIENCE: Duration = Duration::from_secs(90);
 
 fn with_two_nodes(test: impl FnOnce(&TestCluster, RunningNode, RunningNode)) {
-    if harness::fuse() {
-        let lab = TestCluster::new();
-        let mut nodes = lab.cell(2);
-        test(&lab, nodes.remove(0), nodes.remove(0));
-    }
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    test(&lab, nodes.remove(0), nodes.remove(0));
 }
 
 struct InotifyWatch {
@@ -83,6 +81,7 @@ fn log_of(len: usize) -> String {
     (0..len / 16).map(|n| format!("{n:015}\n")).collect()
 }
 
+#[needs::fuse]
 #[test]
 fn an_open_reader_follows_remote_appends_at_every_size() {
     with_two_nodes(|_, a, b| {
@@ -111,6 +110,7 @@ fn an_open_reader_follows_remote_appends_at_every_size() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn an_open_reader_follows_a_rotated_log() {
     with_two_nodes(|_, a, b| {
@@ -126,6 +126,7 @@ fn an_open_reader_follows_a_rotated_log() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn an_open_reader_keeps_its_version_if_the_old_end_changed() {
     with_two_nodes(|_, a, b| {
@@ -171,6 +172,7 @@ fn change_and_expect_events(written: &Path, watched: &Path) {
     assert!(!watched.join("f").exists() && !watched.join("h").exists());
 }
 
+#[needs::fuse]
 #[test]
 fn a_watched_directory_reports_remote_changes_and_commits_nothing() {
     with_two_nodes(|_, a, b| {
@@ -186,6 +188,7 @@ fn a_watched_directory_reports_remote_changes_and_commits_nothing() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn a_watched_directory_reports_changes_through_another_folder_of_the_node() {
     with_two_nodes(|lab, a, _b| {
@@ -195,6 +198,7 @@ fn a_watched_directory_reports_changes_through_another_folder_of_the_node() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn watches_follow_new_versions_and_moves_until_the_removal() {
     with_two_nodes(|_, a, b| {
@@ -216,6 +220,7 @@ fn watches_follow_new_versions_and_moves_until_the_removal() {
     });
 }
 
+#[needs::fuse]
 #[test]
 fn a_node_can_be_restarted_and_killed_while_it_raises_events() {
     with_two_nodes(|_, a, b| {

@@ -19,8 +19,6 @@ mod generate;
 mod ledger;
 mod link;
 #[expect(dead_code, reason = "the cluster tests use the rest")]
-#[path = "../integration/cluster/net.rs"]
-mod net;
 mod shrink;
 mod steps;
 
@@ -30,7 +28,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::harness::{rounds, seeds::read_seed};
+use testkit::read_seed;
+
+use crate::harness::rounds;
 use cell::Cell;
 use link::{LINK_B, LINK_C, LinkProfile, LinkRelay, LinkSetup, LinkTraffic, SAMPLE_BYTES};
 use steps::{Interruption, Step, format_steps, parse_steps};
@@ -239,35 +239,35 @@ fn run_over_link(profile: &'static LinkProfile) {
     assert!(traffic.delivered_bytes() >= SAMPLE_BYTES, "{traffic:?}");
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn random_steps_lose_nothing_and_report_the_truth() {
-    if net::namespaces() {
-        let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
-        run_seeds(None, count, read_seconds("CELLFS_TEST_CELL_S", 0));
-    }
+    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
+    run_seeds(None, count, read_seconds("CELLFS_TEST_CELL_S", 0));
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn link_b_with_delay_and_loss_breaks_no_property() {
-    if net::namespaces() {
-        run_over_link(&LINK_B);
-    }
+    run_over_link(&LINK_B);
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn link_c_with_outages_breaks_no_property() {
-    if net::namespaces() {
-        run_over_link(&LINK_C);
-    }
+    run_over_link(&LINK_C);
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn purge_finds_a_version_that_a_concurrent_head_still_has() {
     const STEPS: &str = "join n2 share; write n1 a/2 small; settle; cut-off n2; write n2 top small;
         write n1 a/2 small; settle; purge n1 a/2 before";
-    if net::namespaces() {
-        let steps = parse_steps(STEPS).expect("valid steps");
-        let report = run_sequence("the purge", &steps, None).expect("no violation");
-        assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
-    }
+    let steps = parse_steps(STEPS).expect("valid steps");
+    let report = run_sequence("the purge", &steps, None).expect("no violation");
+    assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use rustix::fs::{XattrFlags, getxattr, lgetxattr, listxattr, lsetxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
-use crate::harness::{self, RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 fn set(path: &Path, name: &str, value: &[u8]) -> Result<(), Errno> {
     setxattr(path, name, value, XattrFlags::empty())
@@ -40,11 +40,9 @@ fn read_xattrs(path: &Path) -> BTreeMap<String, Vec<u8>> {
     each.collect()
 }
 
+#[needs::fuse]
 #[test]
 fn attributes_are_kept_merged_and_replicated() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -104,11 +102,9 @@ fn attributes_are_kept_merged_and_replicated() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn attributes_survive_a_kill_and_follow_renames() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     for name in ["f", "g", "new"] {
@@ -154,11 +150,9 @@ fn attributes_survive_a_kill_and_follow_renames() {
     node.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn cp_and_rsync_carry_attributes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let from = lab.path("from");
@@ -206,11 +200,9 @@ fn as_nobody(line: &str) -> io::Result<bool> {
     Ok(out.success())
 }
 
+#[needs::fuse]
 #[test]
 fn write_clears_file_privileges() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     // A reopened large file uses passthrough.

@@ -89,12 +89,10 @@ fn shell(words: &[&str], dir: &Path) {
     assert!(command.status().expect("it runs").success(), "{words:?}");
 }
 
+#[needs::fuse]
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn a_volume_of_a_million_files() {
-    if !harness::fuse() {
-        return;
-    }
     let files = rounds("CELLFS_BENCH_BIG_FILES", 1_000_000);
     let wide = rounds("CELLFS_BENCH_WIDE_FILES", 200_000);
     let lab = TestCluster::with_timeout(Duration::from_secs(6 * 3_600));

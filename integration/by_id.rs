@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
+use testkit::fresh_noise;
 
 use crate::harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
-use crate::lfs_gateway::client::{noise, sha256};
+use crate::lfs_gateway::client::sha256;
 
 /// CIDs computed independently in Python: `hello world` with a newline, the empty file, and the git
 /// blob of the first.
@@ -81,8 +82,8 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     let reader = lab.node("reader").serve().args(["--keep", "none"]);
     let reader = reader.join(&a.invite(1)).start();
     wait_until(SOON, || is_connected(&reader), || reader.cli(&["status"]));
-    let large = noise(20 << 20);
-    let middle = noise(3 << 20);
+    let large = fresh_noise(20 << 20);
+    let middle = fresh_noise(3 << 20);
     let hello = file(&lab, "hello", b"hello world\n");
     let large_id = add(&a, &file(&lab, "large", &large));
     let middle_id = add(&a, &file(&lab, "middle", &middle));
@@ -145,7 +146,12 @@ fn add_is_durable_and_atomic() {
     let lab = TestCluster::new();
     let mut node = lab.node("a").serve().start();
     for round in 0..3 {
-        let files = [noise(5 << 20), noise(2 << 20), noise(round), noise(70_000)];
+        let files = [
+            fresh_noise(5 << 20),
+            fresh_noise(2 << 20),
+            fresh_noise(round),
+            fresh_noise(70_000),
+        ];
         let mut ids = Vec::new();
         for (n, bytes) in files.iter().enumerate() {
             let path = file(&lab, &format!("f{n}"), bytes);
@@ -169,7 +175,7 @@ fn add_is_durable_and_atomic() {
     };
     let feed = |child: &mut std::process::Child| {
         let mut stdin = child.stdin.take().expect("piped");
-        std::io::Write::write_all(&mut stdin, &noise(3 << 20)).expect("sent");
+        std::io::Write::write_all(&mut stdin, &fresh_noise(3 << 20)).expect("sent");
         stdin
     };
     let mut child = begin(&node);
@@ -189,7 +195,7 @@ fn add_is_durable_and_atomic() {
     add(&node, &file(&lab, "f", b"f"));
     assert_eq!(count(&adding), 0);
     // `gc` keeps added files.
-    let id = add(&node, &file(&lab, "g", &noise(1 << 20)));
+    let id = add(&node, &file(&lab, "g", &fresh_noise(1 << 20)));
     node.cli(&["gc"]);
     let g = fs::read(lab.path("g")).expect("there");
     assert_get(&lab, &node, &id, &g);
@@ -200,7 +206,7 @@ fn add_is_durable_and_atomic() {
 fn interrupted_get_leaves_no_file_and_resumes() {
     let lab = TestCluster::new();
     let (a, b) = start_pair(&lab);
-    let large = noise(100 << 20);
+    let large = fresh_noise(100 << 20);
     let id = add(&a, &file(&lab, "large", &large));
     let dir = lab.dir("dir");
     let out = dir.join("out");
@@ -289,7 +295,7 @@ fn errors_are_reported_and_existing_files_are_preserved() {
     node.cli(&["get", HELLO, text(&out), "--force"]);
     assert_eq!(fs::read(&out).expect("there"), b"hello world\n");
     // Corruption is detected before the output file appears.
-    let large = noise(6 << 20);
+    let large = fresh_noise(6 << 20);
     let id = add(&node, &file(&lab, "large", &large));
     let data = format!("volumes/cell/chunks/containers/{}.data", sha256(&large));
     let mut damaged = large;
@@ -338,14 +344,14 @@ fn add_reports_a_full_disk_and_cleans_up() {
     let mut setup = lab.node("a").serve();
     setup.state = disk.join("state");
     let node = setup.start();
-    let large = file(&lab, "large", &noise(60 << 20));
+    let large = file(&lab, "large", &fresh_noise(60 << 20));
     let (why, code) = expect_failure(&node, &["add", text(&large)]);
     assert!(
         code == 1 && why.contains("disk of the node is full"),
         "{why}"
     );
     assert_eq!(count(&node.state().join("volumes/cell/adding")), 0);
-    let some = noise(5 << 20);
+    let some = fresh_noise(5 << 20);
     let id = add(&node, &file(&lab, "some", &some));
     assert_get(&lab, &node, &id, &some);
     node.stop();
@@ -358,7 +364,7 @@ fn tree(lab: &TestCluster, files: usize) -> (PathBuf, Vec<PathBuf>) {
     for n in 0..files {
         let dir = lab.dir(&format!("tree/d{}", n % 7));
         let path = dir.join(format!("f{n} a\tb"));
-        fs::write(&path, noise(20_000 + n)).expect("written");
+        fs::write(&path, fresh_noise(20_000 + n)).expect("written");
         all.push(path);
     }
     std::os::unix::fs::symlink("/etc/passwd", top.join("link")).expect("made");

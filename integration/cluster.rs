@@ -8,7 +8,6 @@ mod detours;
 mod drops;
 mod hour;
 mod levels;
-mod net;
 mod observers;
 mod refusals;
 mod streaming;

@@ -10,6 +10,7 @@ use cellfs::model::record::model::FileKind;
 use cellfs::storage::git::gc::{gc, size};
 use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use cellfs::storage::git::repack::{REPACK_THRESHOLD, count_packs, repack};
+use testkit::SeededRng;
 
 use crate::derive::{BASE, BenchRepo, file, stamp};
 use crate::harness::{TestCluster, rounds};
@@ -30,16 +31,13 @@ fn small_edits() {
     b.repo.flush_held().expect("a pack");
     gc(&b.repo).expect("small");
     let empty = size(&path).expect("a size");
-    let mut seed = 1u64;
+    let mut rng = SeededRng::new(1);
     let mut texts: HashMap<u64, Vec<u64>> = HashMap::new();
     let mut last: HashMap<u64, Dot> = HashMap::new();
     for n in 1..=edits {
         let f = n % EDITED * (FILES / EDITED);
         let lines = texts.entry(f).or_insert_with(|| vec![0; 100]);
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        if let Some(l) = lines.get_mut(usize::try_from(seed >> 33).unwrap_or(0) % 100) {
-            *l = seed;
-        }
+        lines[rng.below(100)] = rng.next_u64();
         let text: String = (0..LINES)
             .zip(lines.iter())
             .map(|(i, l)| format!("line {i} of file {f}: {l:x}\n"))

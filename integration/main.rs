@@ -8,7 +8,7 @@ mod cluster;
 mod derive;
 mod git_gateway;
 mod growth;
-#[path = "../fuse-tests/harness.rs"]
+#[path = "../testkit/harness/mod.rs"]
 mod harness;
 mod http_api;
 mod http_gateway;

@@ -34,11 +34,9 @@ fn pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
     (a, b)
 }
 
+#[needs::fuse]
 #[test]
 fn join_reconnects_members_after_all_addresses_changed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     // At the start, with the address of a member that comes up later.
@@ -56,11 +54,9 @@ fn join_reconnects_members_after_all_addresses_changed() {
     lab.node("c").join(&ticket).start().wait_for("shared", "3");
 }
 
+#[needs::fuse]
 #[test]
 fn a_new_node_waits_for_a_member_and_tries_every_address() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("shared", "1");
@@ -83,11 +79,9 @@ fn a_new_node_waits_for_a_member_and_tries_every_address() {
     b.ready().wait_for("shared", "1");
 }
 
+#[needs::fuse]
 #[test]
 fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     a.cli(&["forget", "b"]);
@@ -107,11 +101,9 @@ fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     assert!(a.cli(&["forget", "b"]).contains(&b.id));
 }
 
+#[needs::fuse]
 #[test]
 fn the_last_member_must_confirm_and_can_start_a_new_cell() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let setup = lab.node("a");
     let a = setup.clone().start();
@@ -130,11 +122,9 @@ fn the_last_member_must_confirm_and_can_start_a_new_cell() {
     assert_eq!(setup.start().read("kept"), "1");
 }
 
+#[needs::fuse]
 #[test]
 fn status_shows_how_far_a_peer_is_behind() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     let wait_for_lag = |expected: fn(u64) -> bool| {
@@ -152,11 +142,9 @@ fn status_shows_how_far_a_peer_is_behind() {
     wait_for_lag(|commits| commits == 0);
 }
 
+#[needs::fuse]
 #[test]
 fn pasted_tickets_long_names_and_home_paths_work() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("shared", "1");
@@ -192,11 +180,9 @@ fn pasted_tickets_long_names_and_home_paths_work() {
     wait_for_output(&a, "members", &name);
 }
 
+#[needs::fuse]
 #[test]
 fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     fs::create_dir_all(a.at("x/y")).expect("created");

@@ -21,12 +21,10 @@ use workloads::{BenchInputs, BenchWorkload};
 /// The minimum free memory in MiB for an in-memory disk image.
 const MEMORY_MIN_MIB: u64 = 6 << 10;
 
+#[needs::fuse]
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_ext4_and_bindfs() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(2 * 3600));
     let disk = BenchDisk::new(&lab);
     let world = BenchInputs::new(&disk.dir);

@@ -26,6 +26,7 @@ use cellfs::model::record::git_tree;
 use cellfs::model::record::state::RecordState;
 use cellfs::model::record::{RecordResult, RecordStore};
 use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use testkit::SeededRng;
 
 use crate::harness::{TestCluster, rounds};
 
@@ -298,13 +299,8 @@ fn clean_merges_match_git() {
 fn generate_merges(repo: &Path, count: u64) -> Vec<[String; 3]> {
     std::fs::create_dir_all(repo).expect("a directory");
     assert!(git(repo, &["init", "-q"]).1);
-    let mut seed = 7_u64;
-    let mut below = move |n: u64| {
-        seed = seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % n
-    };
+    let mut rng = SeededRng::new(7);
+    let mut below = move |bound: u64| rng.below(bound);
     let write = |path: String, text: String| {
         let path = repo.join(path);
         std::fs::create_dir_all(path.parent().expect("in the repository")).expect("a directory");

@@ -5,7 +5,6 @@
 
 mod check;
 mod disk;
-mod trace;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -14,9 +13,9 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::harness::trace::{self, SyscallTrace, TraceStep, TracedCall};
 use check::{RecoveryCache, WorkloadLog, find_violations};
 use disk::{CrashImage, CrashVariant, DiskModel};
-use trace::{SyscallTrace, TraceStep, TracedCall};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
 const ENV_PHASE: &str = "CELLFS_POWER_PHASE";

@@ -44,7 +44,7 @@ run() {
 run "git = \"file://$dir/cellfs\""
 
 cd "$dir/cellfs"
-cargo package --quiet --workspace --no-verify
+cargo package --quiet -p cellfs -p cellfs-derive --no-verify
 for crate in "$CARGO_TARGET_DIR"/package/*.crate; do tar -xzf "$crate" -C "$dir"; done
 run "path = \"$(echo "$dir"/cellfs-[0-9]*)\"" '[patch.crates-io]' \
     "cellfs-derive = { path = \"$(echo "$dir"/cellfs-derive-*)\" }"

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{assert_git_refused, create_token, git_url, request};
 use crate::harness::git::{commit_all, git, init, rev};
-use crate::harness::{SOON, TestCluster, fuse, wait_until};
+use crate::harness::{SOON, TestCluster, wait_until};
 
 /// Records its input, refuses the word "forbidden", and revokes the token on the word "revoke".
 const SCRIPT: &str = r#"
@@ -18,11 +18,9 @@ else
 fi
 "#;
 
+#[needs::fuse]
 #[test]
 fn the_command_sees_a_write_and_may_refuse_it() {
-    if !fuse() {
-        return;
-    }
     let cluster = TestCluster::new();
     std::fs::write(cluster.path("check"), SCRIPT).unwrap();
     let program = crate::harness::program();

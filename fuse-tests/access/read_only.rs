@@ -6,13 +6,11 @@ use super::{
     assert_git_refused, assert_refused, create_token, git_url, request, wait_for_clone_status,
 };
 use crate::harness::git::git;
-use crate::harness::{SOON, TestCluster, free_port, fuse, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, free_port, wait_converged, wait_until};
 
+#[needs::fuse]
 #[test]
 fn a_read_only_member_changes_nothing() {
-    if !fuse() {
-        return;
-    }
     let cluster = TestCluster::new();
     // Commits from an earlier cell make this node announce heads of its own, as a modified program
     // would.
@@ -95,11 +93,9 @@ fn a_read_only_member_changes_nothing() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
-    if !fuse() {
-        return;
-    }
     let cluster = TestCluster::new();
     let a = cluster.first("a");
     let b = cluster.node("b").join(&a.invite(1)).start().stop();

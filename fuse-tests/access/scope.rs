@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{assert_git_refused, create_token, git_url, request};
 use crate::harness::git::{commit_all, git};
-use crate::harness::{RunningNode, SOON, TestCluster, fuse, wait_converged};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_converged};
 
 const SECRET: &str = "hush";
 
@@ -182,11 +182,9 @@ fn assert_events_stay_inside(client: &ScopedClient<'_>, name: &str) -> String {
     text
 }
 
+#[needs::fuse]
 #[test]
 fn a_token_for_a_directory_sees_nothing_else() {
-    if !fuse() {
-        return;
-    }
     let cluster = TestCluster::new();
     let nodes = cluster.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];

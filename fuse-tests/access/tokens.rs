@@ -6,8 +6,8 @@ use super::{
     assert_git_refused, assert_refused, clone_status, create_token, git_url, request,
     wait_for_clone_status,
 };
+use crate::harness::TestCluster;
 use crate::harness::git::{commit_all, git};
-use crate::harness::{TestCluster, fuse};
 
 #[test]
 fn a_revocation_reaches_every_node_and_is_final() {
@@ -78,11 +78,9 @@ fn a_revocation_reaches_every_node_and_is_final() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn git_and_git_lfs_follow_the_rights() {
-    if !fuse() {
-        return;
-    }
     let cluster = TestCluster::new();
     let node = cluster.first("a");
     node.write("file", "one\n");

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{assert_whole, commit, export, shell};
-use crate::harness::{TestCluster, fuse};
+use crate::harness::TestCluster;
 
 /// Returns the content of the regular files that an export has under their own names.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
@@ -19,11 +19,9 @@ fn stored_files(volume: &Path, pattern: &str) -> Vec<PathBuf> {
     paths.lines().map(|path| volume.join(path)).collect()
 }
 
+#[needs::fuse]
 #[test]
 fn damage_is_reported_and_spares_the_other_files() {
-    if !fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     let script =

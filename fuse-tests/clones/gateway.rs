@@ -10,11 +10,9 @@ use crate::harness::{self, TestCluster};
 
 const FETCH: &str = "Content-Type: application/x-git-upload-pack-request\r\n";
 
+#[needs::fuse]
 #[test]
 fn stalled_fetches_delay_neither_listings_nor_pushes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("a", "a\n");
@@ -33,11 +31,9 @@ fn stalled_fetches_delay_neither_listings_nor_pushes() {
     clone(&lab, &node, "later");
 }
 
+#[needs::fuse]
 #[test]
 fn pushes_work_after_the_program_file_is_gone() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let program = lab.dir("bin").join("cellfs");
     // A file that this process writes can still be open in a child of another test's thread.
@@ -58,11 +54,9 @@ fn pushes_work_after_the_program_file_is_gone() {
     node.wait_for("a", "a\n");
 }
 
+#[needs::fuse]
 #[test]
 fn refusals_name_the_alternative() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     let refs = "info/refs?service=git-upload-pack";

@@ -34,11 +34,9 @@ fn assert_no_secret(clone: &Path) {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn a_push_keeps_released_files_that_the_pusher_has_not_pulled() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
@@ -50,11 +48,9 @@ fn a_push_keeps_released_files_that_the_pusher_has_not_pulled() {
     assert_eq!(node.read(".env"), "SECRET\n");
 }
 
+#[needs::fuse]
 #[test]
 fn all_nodes_export_the_same_history_without_ignored_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     fill(&nodes[0]);
@@ -90,11 +86,9 @@ fn all_nodes_export_the_same_history_without_ignored_files() {
     fsck(&node.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn a_conflict_in_gitignore_reveals_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write(".gitignore", "old\n");
@@ -108,11 +102,9 @@ fn a_conflict_in_gitignore_reveals_nothing() {
     assert_no_secret(&clone(&lab, &node, "other"));
 }
 
+#[needs::fuse]
 #[test]
 fn ignored_files_cannot_be_fetched_by_id() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
@@ -168,11 +160,9 @@ fn ignored_files_cannot_be_fetched_by_id() {
     assert_no_secret(&work);
 }
 
+#[needs::fuse]
 #[test]
 fn a_pushed_file_does_not_reveal_the_ignored_file_of_its_name() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write(".gitignore", ".env\n");
@@ -187,11 +177,9 @@ fn a_pushed_file_does_not_reveal_the_ignored_file_of_its_name() {
     assert_no_secret(&clone(&lab, &node, "other"));
 }
 
+#[needs::fuse]
 #[test]
 fn a_push_neither_deletes_nor_reveals_ignored_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
@@ -215,11 +203,9 @@ fn a_push_neither_deletes_nor_reveals_ignored_files() {
     assert_no_secret(&clone(&lab, &node, "fresh"));
 }
 
+#[needs::fuse]
 #[test]
 fn clones_follow_changes_of_the_rules() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
@@ -249,11 +235,9 @@ fn clones_follow_changes_of_the_rules() {
     assert!(SECRETS.iter().all(|path| work.join(path).exists()));
 }
 
+#[needs::fuse]
 #[test]
 fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
@@ -276,11 +260,9 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     assert_eq!(node.read(".env"), "SECRET\n");
 }
 
+#[needs::fuse]
 #[test]
 fn rules_that_are_large_or_misread_reveal_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     let large = format!("*.env\n#{}\n", "x".repeat(4 << 20));

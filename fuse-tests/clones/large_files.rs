@@ -3,8 +3,8 @@
 use sha2::Digest;
 
 use super::{agree, clone, clone_with_messages, http, pull, push, read, tip, write};
+use crate::harness::TestCluster;
 use crate::harness::git::{commit_all, git};
-use crate::harness::{self, TestCluster};
 
 /// Lowers the threshold so that the tests need little data. It has no final line break.
 const ATTRIBUTES: &str = "* large=1K";
@@ -20,11 +20,9 @@ fn object_path(content: &str) -> String {
     )
 }
 
+#[needs::fuse]
 #[test]
 fn generated_attributes_reach_clones_but_not_the_folder() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("early.bin", "written before the attribute\n");
@@ -74,11 +72,9 @@ fn generated_attributes_reach_clones_but_not_the_folder() {
     assert!(read(&fresh, "photo.jpg") == content("retouched").as_bytes());
 }
 
+#[needs::fuse]
 #[test]
 fn every_node_serves_old_versions_and_side_branches_but_no_ignored_file() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     nodes[0].write(".gitattributes", "*.bin filter=lfs -text\n");

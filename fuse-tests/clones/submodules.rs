@@ -3,14 +3,12 @@
 use std::fs;
 
 use super::{agree, clone, pull, tip};
+use crate::harness::TestCluster;
 use crate::harness::git::git;
-use crate::harness::{self, TestCluster};
 
+#[needs::fuse]
 #[test]
 fn the_link_follows_its_directory() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let node = &nodes[0];

@@ -1,8 +1,8 @@
 //! Line endings and encodings are converted for git while the folder keeps its bytes.
 
 use super::{clone, push, read, tip, write};
+use crate::harness::TestCluster;
 use crate::harness::git::git;
-use crate::harness::{self, TestCluster};
 
 /// Name, attributes, bytes in the folder, text in git.
 const CASES: [(&str, &str, &[u8], &str); 10] = [
@@ -38,11 +38,9 @@ const CASES: [(&str, &str, &[u8], &str); 10] = [
     ),
 ];
 
+#[needs::fuse]
 #[test]
 fn a_fresh_clone_is_unmodified_and_the_folder_keeps_its_bytes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     for (name, _, bytes, _) in CASES {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::read_page;
-use crate::harness::{free_port, fuse, program, wait_until};
+use crate::harness::{free_port, program, wait_until};
 
 const SKIP_MARKERS: [&str; 2] = [
     "<!-- not run: changes the system -->",
@@ -170,11 +170,9 @@ fn assert_contains_all(output: &str, expected: &[&str]) {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn getting_started_examples_run() {
-    if !fuse() {
-        return;
-    }
     let [desktop, laptop] = ["desktop", "laptop"].map(ExampleMachine::new);
     let mut output = String::new();
     for block in runnable_blocks(&read_page("getting-started.md")) {
@@ -204,11 +202,9 @@ fn getting_started_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn observing_examples_run() {
-    if !fuse() {
-        return;
-    }
     for (page, expected) in [
         (
             "events.md",
@@ -237,11 +233,9 @@ fn observing_examples_run() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn git_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("git.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
@@ -251,11 +245,9 @@ fn git_examples_run() {
     assert!(!output.contains("notes.txt\nsecret\n"), "{output}");
 }
 
+#[needs::fuse]
 #[test]
 fn local_path_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("local-paths.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
@@ -264,11 +256,9 @@ fn local_path_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn retention_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("retention.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
@@ -280,11 +270,9 @@ fn retention_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn purge_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("purge.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
@@ -292,11 +280,9 @@ fn purge_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn backup_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("backup.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
@@ -304,11 +290,9 @@ fn backup_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn copies_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("copies.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
@@ -317,31 +301,25 @@ fn copies_examples_run() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn token_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("tokens.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["hello\n", "403\n", "revoked website\n401\n"]);
 }
 
+#[needs::fuse]
 #[test]
 fn before_accept_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("before-accept.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["remote: Error: remove the private key"]);
 }
 
+#[needs::fuse]
 #[test]
 fn http_examples_run() {
-    if !fuse() {
-        return;
-    }
     let script = runnable_blocks(&read_page("http.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(

@@ -3,12 +3,13 @@
 use std::fs;
 
 use cellfs::control::wire::RetentionReport;
+use testkit::fresh_noise;
 
 use super::{json, settle};
-use crate::harness::copies::{LONG, noise};
+use crate::harness::copies::LONG;
 use crate::harness::git::{self, git};
 use crate::harness::tree::chunk_bytes;
-use crate::harness::{self, RunningNode, TestCluster, wait_until};
+use crate::harness::{RunningNode, TestCluster, wait_until};
 
 /// Writes a file, and returns its path in the history.
 fn commit(node: &RunningNode, path: &str, bytes: &[u8]) -> String {
@@ -19,11 +20,9 @@ fn commit(node: &RunningNode, path: &str, bytes: &[u8]) -> String {
     format!(".cellfs/at/{id}/{path}")
 }
 
+#[needs::fuse]
 #[test]
 fn history_survives_the_replacement_of_every_node_and_still_expires() {
-    if !harness::fuse() {
-        return;
-    }
     const LEN: usize = 12 << 20;
     let lab = TestCluster::new();
     let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
@@ -35,17 +34,17 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
         b"*.bin large=1K\n/scratch/** copies=1\n",
     );
     let mut history = Vec::new();
-    let mut bytes = noise(LEN);
+    let mut bytes = fresh_noise(LEN);
     for version in 0..6 {
         bytes[version << 20] ^= 1;
         history.push((commit(&a, "disk.bin", &bytes), bytes.clone()));
     }
     for path in ["deleted.bin", "scratch/deleted.bin"] {
-        let bytes = noise(20_000);
+        let bytes = fresh_noise(20_000);
         history.push((commit(&a, path, &bytes), bytes));
         fs::remove_file(a.at(path)).expect("removed");
     }
-    let (work, pushed) = (git::init(lab.path("work")), noise(30_000));
+    let (work, pushed) = (git::init(lab.path("work")), fresh_noise(30_000));
     git(&work, &["lfs", "install", "--local"]);
     git(&work, &["lfs", "track", "*.raw"]);
     fs::write(work.join("side.raw"), &pushed).expect("written");

@@ -4,13 +4,11 @@ use std::fs;
 use std::io::ErrorKind;
 
 use super::{shell, wait_for_warning};
-use crate::harness::{self, TestCluster};
+use crate::harness::TestCluster;
 
+#[needs::fuse]
 #[test]
 fn rules_are_read_in_every_form_or_refuse_new_entries() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     shell(

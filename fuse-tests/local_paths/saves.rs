@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 
 use super::{paths, settle, shell, wait_for_paths, wait_for_warning};
 use crate::harness::git::{self, git, try_git};
-use crate::harness::{self, RunningNode, TestCluster};
+use crate::harness::{RunningNode, TestCluster};
 
 fn prepare(node: &RunningNode) {
     node.write(".cellfsignore", ".env\n");
@@ -38,11 +38,9 @@ stat -c '%a %u %g %h' .env; cat .env .env.bak .env~
 mkdir first; echo SECRET >first/.env.tmp; sleep 0.2; mv first/.env.tmp first/.env
 "#;
 
+#[needs::fuse]
 #[test]
 fn editors_save_a_local_file_and_send_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     prepare(&nodes[0]);
@@ -55,11 +53,9 @@ fn editors_save_a_local_file_and_send_nothing() {
     nodes.iter().for_each(assert_no_secret);
 }
 
+#[needs::fuse]
 #[test]
 fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut node = lab.first("a");
     prepare(&node);
@@ -97,11 +93,9 @@ fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
     assert_no_secret(&node);
 }
 
+#[needs::fuse]
 #[test]
 fn a_kill_before_the_rename_sends_documents_but_no_temporary_file() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     prepare(&node);
@@ -117,11 +111,9 @@ fn a_kill_before_the_rename_sends_documents_but_no_temporary_file() {
     assert_no_secret(&node);
 }
 
+#[needs::fuse]
 #[test]
 fn other_new_files_are_shared_and_a_slow_save_works() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];

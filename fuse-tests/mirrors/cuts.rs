@@ -8,7 +8,7 @@ use cellfs::control::wire::{MirrorHold, RetentionReport};
 use super::commit_file;
 use crate::harness::git::{fsck, git, init, rev, try_git};
 use crate::harness::mirrors::{serve_git, server_repository, wait_for_mirror};
-use crate::harness::{RunningNode, SOON, TestCluster, free_port, fuse, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 
 const ONE_SECOND: [&str; 4] = ["retention", "--keep-within", "1s", "--history"];
 
@@ -58,11 +58,9 @@ fn refusal(node: &RunningNode, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+#[needs::fuse]
 #[test]
 fn every_node_cuts_up_to_an_absent_server_and_no_further() {
-    if !fuse() {
-        return;
-    }
     let (lab, port) = (TestCluster::new(), free_port());
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     let server = server_repository(&lab, "main");
@@ -102,11 +100,9 @@ fn every_node_cuts_up_to_an_absent_server_and_no_further() {
     fsck(&server);
 }
 
+#[needs::fuse]
 #[test]
 fn quiet_server_can_be_pulled_after_each_cut() {
-    if !fuse() {
-        return;
-    }
     let (lab, port) = (TestCluster::new(), free_port());
     let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
@@ -149,11 +145,9 @@ fn quiet_server_can_be_pulled_after_each_cut() {
     fsck(&node.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn new_mirror_of_a_cut_volume_works_or_is_explained() {
-    if !fuse() {
-        return;
-    }
     let (lab, port) = (TestCluster::new(), free_port());
     let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
     let url = format!("git://127.0.0.1:{port}/a.git");

@@ -25,11 +25,9 @@ fn set_mtime(path: &Path, to: SystemTime) {
         .expect("set");
 }
 
+#[needs::fuse]
 #[test]
 fn write_updates_mtime_immediately() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -66,11 +64,9 @@ fn write_updates_mtime_immediately() {
     converge_and_fsck(nodes);
 }
 
+#[needs::fuse]
 #[test]
 fn explicit_mtime_persists_while_open_and_after_close() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
@@ -147,11 +143,9 @@ fn is_capable(path: &Path) -> bool {
 }
 
 /// Compares set-id bits and capabilities after a write with the local file system.
+#[needs::fuse]
 #[test]
 fn write_clears_set_id_bits_and_capabilities() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -222,11 +216,9 @@ fn write_clears_set_id_bits_and_capabilities() {
 /// The size limit for a committed file.
 const LIMIT: u64 = 1 << 40;
 
+#[needs::fuse]
 #[test]
 fn oversized_file_is_kept_locally() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");

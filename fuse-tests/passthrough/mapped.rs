@@ -8,7 +8,6 @@ use super::{
     FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
     lines,
 };
-use crate::harness::seeds::read_seed;
 use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +25,7 @@ enum MappingEvent {
     Killed,
 }
 use MappingEvent::{Close, Idle, Killed, Msync, Munmap, RemoteEdit, Store};
+use testkit::{SeededRng, read_seed};
 
 /// A file and a sequence of events.
 struct MappingCase {
@@ -235,11 +235,9 @@ fn permutations(of: &[MappingEvent]) -> Vec<Vec<MappingEvent>> {
     all
 }
 
+#[needs::fuse]
 #[test]
 fn no_order_of_store_close_unmap_and_edit_loses_data() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
@@ -266,23 +264,9 @@ fn no_order_of_store_close_unmap_and_edit_loses_data() {
     converge_and_fsck(vec![a, b]);
 }
 
-/// A seeded pseudorandom number generator.
-struct XorShiftRng(u64);
-
-impl XorShiftRng {
-    fn below(&mut self, n: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 % n as u64).unwrap_or(0)
-    }
-}
-
+#[needs::fuse]
 #[test]
 fn stores_edits_and_kills_in_any_order_lose_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let seeds = rounds("CELLFS_TEST_PASSED", 1);
     let lab = TestCluster::with_timeout(std::time::Duration::from_secs(120 + 60 * seeds as u64));
     let mut nodes = lab.cell(2);
@@ -291,7 +275,7 @@ fn stores_edits_and_kills_in_any_order_lose_nothing() {
     for round in 0..seeds {
         let seed = read_seed("CELLFS_TEST_PASSED_SEED") + round as u64;
         // Xorshift needs a state other than zero.
-        let mut rng = XorShiftRng(2 * seed + 1);
+        let mut rng = SeededRng::new(2 * seed + 1);
         let killed = 1 + rng.below(7);
         let mut cases = Vec::new();
         for n in 0..10 {

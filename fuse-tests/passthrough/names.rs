@@ -8,16 +8,14 @@ use super::{
     FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
     has, lines, requests, wait_for_content, write_committed,
 };
-use crate::harness::{self, SOON, TestCluster, git, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, git, wait_converged, wait_until};
 
 const PUNCH: u32 = 3;
 const ZERO: u32 = 16;
 
+#[needs::fuse]
 #[test]
 fn resize_punch_and_append_match_local_file_system() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -92,11 +90,9 @@ fn resize_punch_and_append_match_local_file_system() {
     converge_and_fsck(nodes);
 }
 
+#[needs::fuse]
 #[test]
 fn open_files_survive_rename_unlink_and_link() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -166,11 +162,9 @@ fn open_files_survive_rename_unlink_and_link() {
     converge_and_fsck(nodes);
 }
 
+#[needs::fuse]
 #[test]
 fn writes_before_and_after_a_kill_are_kept() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");

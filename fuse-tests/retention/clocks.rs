@@ -5,16 +5,14 @@ use std::time::Duration;
 
 use cellfs::base::{calendar, clock};
 use cellfs::control::wire::{LogEntry, PurgeReport};
+use testkit::fresh_noise;
 
 use super::history::{clone, stores};
 use super::{
     ATTRIBUTES, EXPIRED, commit, days_later, failure, file_log, gc, json_field, kept, remove,
 };
-use crate::harness::copies::noise;
 use crate::harness::git::{self, git};
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until,
-};
+use crate::harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until};
 
 const MONTH: [&str; 4] = ["retention", "--keep-within", "30d", "--history"];
 const FIVE_YEARS: u32 = 1825;
@@ -47,16 +45,14 @@ fn clock_warnings(node: &RunningNode) -> String {
     all.filter(|it| it.contains("clock")).collect()
 }
 
+#[needs::fuse]
 #[test]
 fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     a.cli(&MONTH);
     commit(&a, ".gitattributes", ATTRIBUTES);
-    commit(&a, "film.bin", noise(100_000));
+    commit(&a, "film.bin", fresh_noise(100_000));
     commit(&a, "notes", "first version");
     remove(&a, "film.bin");
     commit(&a, "notes", "second version");
@@ -79,11 +75,9 @@ fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
     assert!(!stores(&a, "first version"));
 }
 
+#[needs::fuse]
 #[test]
 fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(300));
     let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
     a.cli(&MONTH);
@@ -148,11 +142,9 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     git::fsck(&a.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn times_stay_right_after_a_commit_from_the_future() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, "config", "first password");
@@ -191,16 +183,14 @@ fn times_stay_right_after_a_commit_from_the_future() {
     assert!(!stores(&b, "second password"));
 }
 
+#[needs::fuse]
 #[test]
 fn file_deleted_under_a_clock_that_is_behind_stays_for_the_period() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.node("a").clock_ahead("-90d").start();
     a.cli(&["retention", "--keep-within", "30d"]);
     commit(&a, ".gitattributes", ATTRIBUTES);
-    let content = noise(100_000);
+    let content = fresh_noise(100_000);
     commit(&a, "film.bin", &content);
     let written = file_log(&a, "film.bin").remove(0).id;
     let a = with_right_clock(a.stop());

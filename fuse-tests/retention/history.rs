@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention};
 use crate::harness::git::{self, commit_all, git, try_git};
 use crate::harness::observers::{fetch_route, url_token_header};
-use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 const ONE_DAY: [&str; 4] = ["retention", "--keep-within", "1d", "--history"];
 
@@ -57,11 +57,9 @@ fn cut_off(nodes: &[&RunningNode], text: &str) {
 }
 
 /// `CELLFS_TEST_HISTORY_EDITS` sets the number of edits.
+#[needs::fuse]
 #[test]
 fn repository_shrinks_to_less_than_twice_a_fresh_import() {
-    if !harness::fuse() {
-        return;
-    }
     let (edits, files) = (rounds("CELLFS_TEST_HISTORY_EDITS", 1000), 200);
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + edits as u64 / 20));
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
@@ -118,11 +116,9 @@ fn repository_shrinks_to_less_than_twice_a_fresh_import() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn new_clones_work_after_a_cut_and_an_old_clone_is_told_what_to_do() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, ".gitignore", ".env\n");
@@ -203,11 +199,9 @@ fn new_clones_work_after_a_cut_and_an_old_clone_is_told_what_to_do() {
         .for_each(|node| git::fsck(&node.repo("cell")));
 }
 
+#[needs::fuse]
 #[test]
 fn snapshots_restore_and_older_states_name_the_policy() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, "notes", "morning");
@@ -249,11 +243,9 @@ fn snapshots_restore_and_older_states_name_the_policy() {
     assert_eq!(node.read("notes"), "evening");
 }
 
+#[needs::fuse]
 #[test]
 fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
     a.cli(&ONE_DAY);

@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cellfs::control::wire::PurgeReport;
+use testkit::fresh_noise;
 
 use super::history::{clone, read_past, refusal, stores, use_node};
 use super::{ATTRIBUTES, commit, failure, file_log, wait_for_peer};
-use crate::harness::copies::{noise, wait_for_same};
+use crate::harness::copies::wait_for_same;
 use crate::harness::git::{self, commit_all, git};
-use crate::harness::{
-    self, RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until,
-};
+use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 const SECRET: &str = "password=hunter2";
 
@@ -78,11 +77,9 @@ fn assert_purged(node: &RunningNode) {
     git::fsck(&node.repo("cell"));
 }
 
+#[needs::fuse]
 #[test]
 fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
     commit(&a, ".gitattributes", format!("{ATTRIBUTES}*.txt text\n"));
@@ -90,7 +87,7 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
     commit(&a, "keys/draft", format!("{SECRET} 1\n"));
     fs::rename(a.at("keys/draft"), a.at("keys/dos.txt")).expect("renamed");
     commit(&a, "keys/dos.txt", format!("{SECRET} 2\r\n"));
-    let large = [noise(100_000), SECRET.into(), noise(100_000)].concat();
+    let large = [fresh_noise(100_000), SECRET.into(), fresh_noise(100_000)].concat();
     commit(&a, "keys/store.bin", &large);
     commit(&a, "keys/long", format!("{SECRET} 3\n").repeat(10_000));
     commit(&a, "other", "other");
@@ -164,11 +161,9 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, "config", "first");
@@ -220,11 +215,9 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn open_file_keeps_its_content_until_it_is_closed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, "key", SECRET);
@@ -240,11 +233,9 @@ fn open_file_keeps_its_content_until_it_is_closed() {
 }
 
 /// `CELLFS_TEST_PURGE_KILLS` sets the number of kills, each one system call later.
+#[needs::fuse]
 #[test]
 fn purge_completes_after_a_kill_at_any_step() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut node = lab.first("a");
     let calls = [
@@ -269,11 +260,9 @@ fn purge_completes_after_a_kill_at_any_step() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = lab.mount_point("b.state");
     run(Command::new("mount")
@@ -282,7 +271,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1)).start();
     wait_for_peer(&a, "connected");
-    let kept: Vec<Vec<u8>> = (0..20).map(|_| noise(100_000)).collect();
+    let kept: Vec<Vec<u8>> = (0..20).map(|_| fresh_noise(100_000)).collect();
     kept.iter()
         .zip(0..)
         .for_each(|(bytes, n)| a.write(&format!("kept-{n}"), bytes));

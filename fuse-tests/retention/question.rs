@@ -3,8 +3,9 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use testkit::fresh_noise;
+
 use super::{ATTRIBUTES, commit, days_later, gc, retention};
-use crate::harness::copies::noise;
 use crate::harness::{self, RunningNode, SOON, TestCluster, wait_until};
 
 const QUESTION: &str = "Set the policy? [y/N]";
@@ -39,16 +40,14 @@ fn assert_goes_ahead(node: &RunningNode, flags: &str) {
     assert!(status == Some(0) && !screen.contains(QUESTION), "{screen}");
 }
 
+#[needs::fuse]
 #[test]
 fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, ".gitattributes", ATTRIBUTES);
-    commit(&node, "film.bin", noise(5000));
-    commit(&node, "film.bin", noise(6000));
+    commit(&node, "film.bin", fresh_noise(5000));
+    commit(&node, "film.bin", fresh_noise(6000));
     let policy = || retention(&node, &[]).policy;
     let (initial, loss) = (policy(), "1 old version of large files");
     for keys in ["n\n", "\n", "\x04"] {
@@ -67,8 +66,8 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     assert_eq!(policy().map(|it| it.keep_daily), Some(5));
 
     node.cli(&["retention", "--keep-all"]);
-    commit(&node, "other.bin", noise(7000));
-    commit(&node, "other.bin", noise(8000));
+    commit(&node, "other.bin", fresh_noise(7000));
+    commit(&node, "other.bin", fresh_noise(8000));
     let printed = node.cli(&["retention", "--keep-daily", "4"]);
     assert!(printed.contains("previous policy kept"), "{printed}");
     assert_eq!(policy().map(|it| it.keep_daily), Some(4));
@@ -76,11 +75,9 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     assert!(help.contains("omitted flags keep nothing"), "{help}");
 }
 
+#[needs::fuse]
 #[test]
 fn terminal_is_asked_before_commits_or_snapshots_expire() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, "notes", "morning");

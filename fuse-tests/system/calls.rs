@@ -1,8 +1,10 @@
 //! System calls under a limit on open files, through two folders, and without the file's content.
 
+use testkit::fresh_noise;
+
 use super::{scenario, text};
-use crate::harness::copies::{copy_on_node, noise, wait_for_file, where_file};
-use crate::harness::{self, RunningNode, TestCluster};
+use crate::harness::copies::{copy_on_node, wait_for_file, where_file};
+use crate::harness::{RunningNode, TestCluster};
 
 fn node_with_files(lab: &TestCluster) -> RunningNode {
     let node = lab.first("n1");
@@ -12,11 +14,9 @@ fn node_with_files(lab: &TestCluster) -> RunningNode {
     node
 }
 
+#[needs::fuse]
 #[test]
 fn programs_open_more_files_than_the_node_has_descriptors() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab
         .node("n1")
@@ -28,11 +28,9 @@ fn programs_open_more_files_than_the_node_has_descriptors() {
     assert_eq!(node.cell().journal, "ok");
 }
 
+#[needs::fuse]
 #[test]
 fn a_lack_of_descriptors_does_not_poison_the_journal() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab
         .node("n1")
@@ -44,31 +42,25 @@ fn a_lack_of_descriptors_does_not_poison_the_journal() {
     assert_eq!(node.read("synced"), "during after");
 }
 
+#[needs::fuse]
 #[test]
 fn concurrent_appends_through_two_folders_keep_every_line_whole() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (node, second) = (lab.first("n1"), lab.mount_point("second"));
     node.cli(&["mount", text(&second)]);
     scenario("append_through_both", &[node.dir(), &second]);
 }
 
+#[needs::fuse]
 #[test]
 fn a_write_beside_a_reader_removes_set_id_bits_at_once() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     scenario("write_set_id_files", &[node_with_files(&lab).dir()]);
 }
 
+#[needs::fuse]
 #[test]
 fn reads_update_access_times_by_the_rule_of_relatime() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (node, noatime) = (node_with_files(&lab), lab.mount_point("noatime"));
     std::fs::create_dir(node.at("dir")).expect("created");
@@ -76,16 +68,14 @@ fn reads_update_access_times_by_the_rule_of_relatime() {
     scenario("access_times", &[node.dir(), &noatime]);
 }
 
+#[needs::fuse]
 #[test]
 fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
     let b = b.args(["--keep", "pinned"]).start();
-    let content = noise(6 << 20);
+    let content = fresh_noise(6 << 20);
     for name in ["film", "replaced"] {
         a.write(name, &content);
         wait_for_file(&b, name, content.len());

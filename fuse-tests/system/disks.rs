@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::scenario;
-use crate::harness::{self, TestCluster, run};
+use crate::harness::{TestCluster, run};
 
 /// Mounts a file system of the given type as the state of node `n1`.
 fn memory_disk(lab: &TestCluster, kind: &str) -> PathBuf {
@@ -36,11 +36,9 @@ fn coarse_disk(lab: &TestCluster) -> PathBuf {
     disk
 }
 
+#[needs::fuse]
 #[test]
 fn edits_within_one_clock_tick_are_committed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     coarse_disk(&lab);
     let node = lab.first("n1");
@@ -59,11 +57,9 @@ fn edits_within_one_clock_tick_are_committed() {
     assert!(node.stop().start().read("db").starts_with("xxxxxxxx."));
 }
 
+#[needs::fuse]
 #[test]
 fn the_passthrough_suite_passes_with_one_second_times() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(1800));
     let filter = std::env::var("CELLFS_TEST_COARSE");
     let output = run(
@@ -75,11 +71,9 @@ fn the_passthrough_suite_passes_with_one_second_times() {
     assert!(!output.contains("running 0 tests"), "{output}");
 }
 
+#[needs::fuse]
 #[test]
 fn stores_into_a_mapping_are_committed_on_tmpfs() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     memory_disk(&lab, "tmpfs");
     let node = lab.first("n1");
@@ -89,21 +83,17 @@ fn stores_into_a_mapping_are_committed_on_tmpfs() {
     assert!(node.stop().start().read("db").starts_with("final."));
 }
 
+#[needs::fuse]
 #[test]
 fn fallocate_reserves_space_or_fails() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let disk = memory_disk(&lab, "tmpfs");
     scenario("write_into_reservation", &[lab.first("n1").dir(), &disk]);
 }
 
+#[needs::fuse]
 #[test]
 fn ranges_are_zeroed_on_a_disk_that_cannot_punch_holes() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     memory_disk(&lab, "ramfs");
     scenario("zero_ranges", &[lab.first("n1").dir()]);

@@ -10,11 +10,9 @@ use super::text;
 use crate::harness::{self, TestCluster, cellfs, run};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
+#[needs::fuse]
 #[test]
 fn a_mount_that_would_hide_the_state_is_refused() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let home = lab.mount_point("home");
     symlink(&home, lab.path("alias")).expect("linked");
@@ -30,11 +28,9 @@ fn a_mount_that_would_hide_the_state_is_refused() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (node, dir) = (lab.first("n1"), lab.mount_point("my files"));
     fs::write(dir.join(".notes"), "kept").expect("written");
@@ -52,11 +48,9 @@ fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
     node.wait_for(".notes", "kept");
 }
 
+#[needs::fuse]
 #[test]
 fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "text");
@@ -67,11 +61,9 @@ fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
     assert_eq!(node.status().mounts.len(), 1);
 }
 
+#[needs::fuse]
 #[test]
 fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let (helper, dir, state) = (
         lab.path("mount.cellfs"),
@@ -98,11 +90,9 @@ fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn a_read_only_node_refuses_writes_after_a_remount() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let node = lab.node("n1").args(["--read-only"]).start();
     node.cli(&["mount", text(node.dir()), "-o", "remount,noatime"]);
@@ -110,11 +100,9 @@ fn a_read_only_node_refuses_writes_after_a_remount() {
     assert_eq!(error.raw_os_error(), Some(libc::EROFS));
 }
 
+#[needs::fuse]
 #[test]
 fn an_ordinary_user_mounts_with_nodiratime() {
-    if !harness::fuse() {
-        return;
-    }
     let _device = FuseDeviceGuard::open_to_all();
     let lab = TestCluster::new();
     let (user, dir) = (UnprivilegedUser::new(&lab), lab.mount_point("mnt"));
@@ -126,11 +114,9 @@ fn an_ordinary_user_mounts_with_nodiratime() {
     assert_eq!(user.sh(&script), "1000\n");
 }
 
+#[needs::fuse]
 #[test]
 fn the_disk_of_the_state_can_be_unmounted_as_soon_as_umount_returns() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     for round in 0..5 {
         let name = format!("n{round}");

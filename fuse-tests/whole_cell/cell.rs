@@ -13,8 +13,8 @@ use super::content::ContentId;
 use super::disks::DiskScan;
 use super::ledger::{Ledger, Node};
 use super::link::{LINK_TIME, LinkRelay, LinkSetup};
-use super::net::TestNetwork;
 use super::steps::{Backup, Interruption, MirrorServer, StepResult, violate};
+use crate::harness::net::TestNetwork;
 use crate::harness::{self, RunningNode, SOON, TestCluster, TestNodeBuilder};
 
 /// The number of machines that can run a node.

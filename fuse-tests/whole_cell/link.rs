@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::net::TestNetwork;
 use super::steps::{StepResult, violate};
+use crate::harness::net::TestNetwork;
 
 /// 600 ms round trip, 5 Mbit/s, and 2 % loss in each direction.
 pub(super) const LINK_B: LinkProfile = LinkProfile {

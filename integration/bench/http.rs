@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use crate::harness::copies::noise;
+use testkit::fresh_noise;
+
 use crate::harness::{SOON, TestCluster, free_port, rounds, run, wait_until};
 use crate::http_api::curl::CurlClient;
 
@@ -78,7 +79,7 @@ fn put_latency(client: &CurlClient, query: &str) -> f64 {
         );
         stream
             .get_mut()
-            .write_all(&[head.as_bytes(), &noise(4096)].concat())
+            .write_all(&[head.as_bytes(), &fresh_noise(4096)].concat())
             .expect("sent");
         let lines = (&mut stream).lines().map(|line| line.expect("a line"));
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
@@ -152,7 +153,7 @@ fn beside_nginx() {
         println!("{what:<44}{ours:>10.0}{theirs:>10.0}{:>8.2}", ours / theirs);
     };
     for client in [&ours, &theirs] {
-        client.put("small", noise(4096)).expect(201);
+        client.put("small", fresh_noise(4096)).expect(201);
     }
     compare(
         "GET of 4 KiB, 32 connections, requests/s",
@@ -177,7 +178,7 @@ fn beside_nginx() {
     std::fs::create_dir(a.at("folder")).expect("made");
     let folder = median_millis(|n| {
         let mut file = File::create(a.at(format!("folder/{}", n % 50))).expect("created");
-        file.write_all(&noise(4096))
+        file.write_all(&fresh_noise(4096))
             .and_then(|()| file.sync_all())
             .expect("synced");
     });

@@ -9,12 +9,12 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-fn noise(path: &Path, mib: usize) {
+fn write_noise(path: &Path, mib: usize) {
     use std::io::Write as _;
     let mut file = File::create(path).expect("made");
     let mut part = vec![0; MIB];
     for _ in 0..mib {
-        getrandom::fill(&mut part).expect("noise");
+        testkit::fill_seeded(&mut part);
         file.write_all(&part).expect("written");
     }
     file.sync_all().expect("synced");
@@ -61,7 +61,7 @@ fn a_large_file_for_one_reader() {
         let there = || b.at(name).metadata().is_ok_and(|m| m.len() == len);
         wait(name, there);
     };
-    noise(&from, mib);
+    write_noise(&from, mib);
     let id = a.cli(&["add", text(&from)]);
     measure("cellfs get of what was added", &|| {
         b.cli(&["get", &id, text(&to)]);
@@ -72,7 +72,7 @@ fn a_large_file_for_one_reader() {
         b.cli(&["get", &id, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
-    noise(&from, mib);
+    write_noise(&from, mib);
     copy(&from, &a.at("shown"));
     seen("shown");
     let sum = run(Command::new("sha256sum").arg(&from));
@@ -81,7 +81,7 @@ fn a_large_file_for_one_reader() {
         b.cli(&["get", &sum, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
-    noise(&from, mib);
+    write_noise(&from, mib);
     copy(&from, &a.at("read"));
     seen("read");
     measure("read through the folder", &|| {
@@ -90,7 +90,7 @@ fn a_large_file_for_one_reader() {
         while file.read(&mut part).expect("read") > 0 {}
     });
     run(Command::new("cmp").args([&from, &b.at("read")]));
-    noise(&from, mib);
+    write_noise(&from, mib);
     copy(&from, &a.at("kept"));
     seen("kept");
     measure("pinned, until all of it is here", &|| {

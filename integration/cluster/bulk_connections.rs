@@ -3,7 +3,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use super::net::{TestNetwork, cell_with, namespaces, sh};
+use testkit::fresh_noise;
+
+use crate::harness::net::{TestNetwork, cell_with, sh};
 use crate::harness::{RunningNode, TestCluster, copies, wait_until};
 use crate::http_gateway::certificate;
 
@@ -27,7 +29,7 @@ fn received_bytes(net: &TestNetwork, i: usize) -> [u64; 2] {
 /// Writes a file on the first node. Returns the transfer time and the TCP and UDP bytes received by
 /// the second node.
 fn transfer_file(net: &TestNetwork, nodes: &[RunningNode], name: &str) -> (Duration, [u64; 2]) {
-    let bytes = copies::noise(LEN);
+    let bytes = fresh_noise(LEN);
     let (before, began) = (received_bytes(net, 2), Instant::now());
     nodes[0].write(name, &bytes);
     copies::wait_for_file(&nodes[1], name, LEN);
@@ -41,11 +43,10 @@ fn transfer_file(net: &TestNetwork, nodes: &[RunningNode], name: &str) -> (Durat
     (took, [after[0] - before[0], after[1] - before[1]])
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn large_files_use_tcp_and_fall_back_to_quic() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(2);
     let ns = net.name(2);

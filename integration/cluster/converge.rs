@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::net::{TestNetwork, cell, cell_with, namespaces};
 use crate::harness::git::{commit_all, fsck, try_git};
+use crate::harness::net::{TestNetwork, cell, cell_with};
 use crate::harness::tree::{manifest, same_soon};
 use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
@@ -57,11 +57,10 @@ fn has_commit(n: &RunningNode, commit: &str) -> bool {
     n.cell().heads.iter().any(|h| within(&h.content))
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn five_nodes_converge_after_a_partition() {
-    if !namespaces() {
-        return;
-    }
     let files = rounds("CELLFS_TEST_CUT_FILES", 100);
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(5);
@@ -177,11 +176,10 @@ fn dir_of(n: &RunningNode) -> String {
     dir
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn pushes_on_both_sides_of_a_partition_merge() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(4);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
@@ -220,11 +218,10 @@ fn pushes_on_both_sides_of_a_partition_merge() {
 }
 
 /// A client clones from one side of a partition and pushes to the side that lacks the records.
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn git_client_carries_content_across_a_partition() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(2);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
@@ -298,11 +295,10 @@ fn git_client_carries_content_across_a_partition() {
     }
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn changes_propagate_along_a_chain() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(5);
     let nodes = cell(&net, &lab);
@@ -341,11 +337,10 @@ fn agree_on_files(all: &[&RunningNode], n: usize) -> Duration {
     begin.elapsed()
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn a_lost_announcement_is_repaired() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(2);
     let nodes = cell(&net, &lab);

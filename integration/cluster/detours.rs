@@ -2,14 +2,15 @@
 
 use std::fs;
 
-use super::net::{TestNetwork, cell, namespaces, sh};
+use testkit::fresh_noise;
+
+use crate::harness::net::{TestNetwork, cell, sh};
 use crate::harness::{SOON, TestCluster, copies, wait_until};
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn a_node_without_udp_joins_and_replicates_over_tcp() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(2);
     sh(&format!(
@@ -21,7 +22,7 @@ fn a_node_without_udp_joins_and_replicates_over_tcp() {
     ));
     let mut nodes = cell(&net, &lab);
     let (second, first) = (nodes.remove(1), nodes.remove(0));
-    let large = copies::noise(6 << 20);
+    let large = fresh_noise(6 << 20);
     first.write("large", &large);
     second.write("back", "over TCP");
     first.wait_for("back", "over TCP");
@@ -33,11 +34,10 @@ fn a_node_without_udp_joins_and_replicates_over_tcp() {
     second.wait_for("later", "after a restart");
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn a_message_and_its_confirmation_pass_through_a_third_member() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bridge(3);
     let nodes = cell(&net, &lab);

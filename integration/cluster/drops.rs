@@ -2,28 +2,27 @@
 
 use std::time::Duration;
 
-use super::net::{TestNetwork, cell, namespaces};
+use testkit::{SeededRng, fresh_noise, read_seed};
+
 use crate::harness::copies::{
-    keepers, noise, run_pin_command, wait_for_copy, wait_for_file, wait_for_same, where_file,
+    keepers, run_pin_command, wait_for_copy, wait_for_file, wait_for_same, where_file,
 };
-use crate::harness::edits::EditRng;
-use crate::harness::seeds::read_seed;
+use crate::harness::net::{TestNetwork, cell};
 use crate::harness::{TestCluster, rounds};
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn concurrent_drops_during_a_partition_leave_one_copy() {
-    if !namespaces() {
-        return;
-    }
     let rounds = rounds("CELLFS_TEST_DROPS", 3);
     let net = TestNetwork::bridge(2);
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + 120 * rounds as u64));
     let nodes: [_; 2] = cell(&net, &lab).try_into().expect("two");
-    let mut rng = EditRng(read_seed("CELLFS_TEST_SEED"));
+    let mut rng = SeededRng::new(read_seed("CELLFS_TEST_SEED"));
     let mut outcomes = [0; 2];
     for round in 0..rounds {
         let name = format!("f{round}");
-        let bytes = noise(5 << 20);
+        let bytes = fresh_noise(5 << 20);
         nodes[round % 2].write(&name, &bytes);
         for n in &nodes {
             wait_for_file(n, &name, bytes.len());
@@ -31,7 +30,7 @@ fn concurrent_drops_during_a_partition_leave_one_copy() {
         for n in [0, 1] {
             wait_for_copy(&nodes[1 - n], &name, &nodes[n], true);
         }
-        let pauses = [0, 1, 2, 3].map(|_| Duration::from_millis(rng.below(400) as u64));
+        let pauses = [0, 1, 2, 3].map(|_| Duration::from_millis(rng.below(400)));
         let how = (round + 1) % 4;
         let dropped: Vec<bool> = std::thread::scope(|s| {
             let drops = [0, 1].map(|n| {

@@ -14,16 +14,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, RwLock};
 use std::time::{Duration, Instant};
 
-use super::net::{TestNetwork, cell_with, namespaces};
+use testkit::{SeededRng, read_seed};
+
 use super::users::SimulatedUser;
 use crate::harness::account::{
     LossDetector, assert_none, failures, format_counts, history, missing, missing_from_history,
     scan_mount,
 };
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::edits::{EditLedger, EditRng, LineToken};
+use crate::harness::edits::{EditLedger, LineToken};
 use crate::harness::git::fsck;
-use crate::harness::seeds::read_seed;
+use crate::harness::net::{TestNetwork, cell_with};
 use crate::harness::tree::same_soon;
 use crate::harness::{RunningNode, TestCluster, rounds, wait_converged, wait_until};
 
@@ -68,7 +69,7 @@ impl SoakCluster {
 fn inject_faults(
     net: &TestNetwork,
     cell: &SoakCluster,
-    rng: &mut EditRng,
+    rng: &mut SeededRng,
     until: Instant,
     peaks: &mut PeakUsage,
 ) -> Vec<String> {
@@ -104,7 +105,7 @@ fn inject_faults(
             }
         });
         peaks.sample(cell);
-        let pause = Duration::from_millis(500 + rng.below(5_000) as u64);
+        let pause = Duration::from_millis(500 + rng.below(5_000));
         std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
     }
     faults
@@ -129,11 +130,10 @@ impl PeakUsage {
     }
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn an_hour_of_edits_partitions_and_kills_loses_nothing() {
-    if !namespaces() {
-        return;
-    }
     let length = Duration::from_secs(rounds("CELLFS_TEST_HOUR_S", 12) as u64);
     let seed = read_seed("CELLFS_TEST_HOUR_SEED");
     let lab = TestCluster::with_timeout(length * 2 + Duration::from_secs(1_800));
@@ -154,7 +154,7 @@ fn an_hour_of_edits_partitions_and_kills_loses_nothing() {
         gates: (0..NODES).map(|_| RwLock::new(())).collect(),
     };
     cell.put_nodes(nodes);
-    let mut rng = EditRng(seed);
+    let mut rng = SeededRng::new(seed);
     let mut peaks = PeakUsage::default();
     let mut losses = LossDetector::default();
     let end = Instant::now() + length;

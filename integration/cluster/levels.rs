@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use super::net::{TestNetwork, cell_with, namespaces};
+use crate::harness::net::{TestNetwork, cell_with};
 use crate::harness::{SOON, TestCluster, wait_converged};
 use crate::http_api::curl::CurlClient;
 
@@ -79,9 +79,6 @@ fn run_matrix(running: &[CurlClient], round: &str) {
 }
 
 fn check_levels(fault: NodeFault) {
-    if !namespaces() {
-        return;
-    }
     let (net, lab) = (TestNetwork::bridge(3), TestCluster::new());
     let mut nodes = cell_with(&net, &lab, &["--plain-http"]);
     let client = |i: usize| CurlClient::writer(&nodes[i]).under(net.nsenter_prefix(i + 1));
@@ -150,16 +147,22 @@ fn check_levels(fault: NodeFault) {
     wait_converged(&Vec::from_iter(&nodes), "cell", SOON);
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn levels_hold_while_a_node_is_killed() {
     check_levels(NodeFault::Killed);
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn levels_hold_while_a_node_is_cut_off() {
     check_levels(NodeFault::CutOff);
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn levels_hold_while_a_node_is_paused() {
     check_levels(NodeFault::Paused);

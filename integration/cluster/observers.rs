@@ -5,21 +5,20 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::net::{TestNetwork, cell_with, namespaces};
 use crate::harness::git::{commit_all, git, rev};
 use crate::harness::mirrors::{
     add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
 };
+use crate::harness::net::{TestNetwork, cell_with};
 use crate::harness::observers::{
     BackgroundProcess, curl_route, fetch_route, summary, url_token_header, wait_for_health,
 };
 use crate::harness::{SOON, TestCluster, wait_converged, wait_until};
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn a_partition_shows_in_events_health_and_metrics() {
-    if !namespaces() {
-        return;
-    }
     let (net, lab) = (TestNetwork::bridge(3), TestCluster::new());
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     let [n1, n2, n3] = &nodes[..] else { panic!() };
@@ -122,11 +121,10 @@ fn a_partition_shows_in_events_health_and_metrics() {
     assert!(versions(&members).is_empty());
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn another_node_takes_over_a_mirror_when_its_worker_is_cut_off() {
-    if !namespaces() {
-        return;
-    }
     // The fourth namespace has the server.
     let (net, lab) = (TestNetwork::bridge(4), TestCluster::new());
     let server = server_repository(&lab, "main");

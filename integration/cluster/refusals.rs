@@ -22,11 +22,9 @@ fn refused_with(setup: harness::TestNodeBuilder, code: &str) -> String {
     said
 }
 
+#[needs::fuse]
 #[test]
 fn invalid_tickets_and_tokens_are_refused() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("secret", "secret");
@@ -72,11 +70,9 @@ fn invalid_tickets_and_tokens_are_refused() {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn pairing_code_is_shown_once_and_admits_the_node() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "1");
@@ -108,11 +104,9 @@ fn pairing_code_is_shown_once_and_admits_the_node() {
     assert_eq!(shown(&said), 2, "once more: {said}");
 }
 
+#[needs::fuse]
 #[test]
 fn a_forgotten_node_gets_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let c = nodes.pop().expect("three");
@@ -164,13 +158,12 @@ fn a_forgotten_node_gets_nothing() {
     assert!(said.contains("forgotten"), "{said}");
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
-    if !super::net::namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
-    let net = super::net::TestNetwork::bridge(4);
+    let net = harness::net::TestNetwork::bridge(4);
     let first = net.node(&lab, 1).start();
     // The ticket is older than the second node, which gets the verifier when its link comes up.
     let ticket = first.invite(1);
@@ -204,11 +197,9 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     assert!(!first.cli(&["members"]).contains("surplus"));
 }
 
+#[needs::fuse]
 #[test]
 fn node_survives_malformed_traffic() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };

@@ -4,11 +4,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use super::net::{TestNetwork, namespaces};
+use testkit::{SeededRng, fresh_noise, read_seed};
+
 use super::switch::{LinkQuality, TapSwitch};
-use crate::harness::copies::noise;
-use crate::harness::edits::EditRng;
-use crate::harness::seeds::read_seed;
+use crate::harness::net::TestNetwork;
 use crate::harness::{SOON, TestCluster, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -33,11 +32,10 @@ fn format_percentiles(all: &[Duration]) -> String {
     )
 }
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn remote_video_can_be_streamed() {
-    if !namespaces() {
-        return;
-    }
     let seeks = rounds("CELLFS_TEST_SEEKS", 4);
     let watched = rounds("CELLFS_TEST_FILM_S", 2) * BYTES_PER_SECOND;
     let lab = TestCluster::new();
@@ -52,7 +50,7 @@ fn remote_video_can_be_streamed() {
     let b = b.args(["--keep", "pinned"]).start();
     // Seek in the first half and play the second half, so that playback starts uncached.
     let half = (watched + 8 * MIB).max(seeks * 4 * MIB);
-    let bytes = noise(2 * half);
+    let bytes = fresh_noise(2 * half);
     a.write("film", &bytes);
     let len = bytes.len() as u64;
     let is_there = || fs::metadata(b.at("film")).is_ok_and(|m| m.len() == len);
@@ -61,7 +59,7 @@ fn remote_video_can_be_streamed() {
     let mut took = Vec::new();
     let mut first = vec![0; FIRST_BYTES];
     // Seek to separate regions in scattered order.
-    let mut rng = EditRng(read_seed("CELLFS_TEST_SEED"));
+    let mut rng = SeededRng::new(read_seed("CELLFS_TEST_SEED"));
     let mut unread: Vec<usize> = (0..seeks).collect();
     while !unread.is_empty() {
         let stretch = unread.swap_remove(rng.below(unread.len()));
@@ -110,7 +108,7 @@ fn remote_video_can_be_streamed() {
     );
     // Open a second video on the warm connection. The node must first query which peers have the
     // file.
-    let other = noise(24 * MIB);
+    let other = fresh_noise(24 * MIB);
     a.write("other", &other);
     let len = other.len() as u64;
     let is_there = || fs::metadata(b.at("other")).is_ok_and(|m| m.len() == len);

@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use super::net::TestNetwork;
+use testkit::SeededRng;
+
+use crate::harness::net::TestNetwork;
 use crate::harness::run;
 
 /// The maximum number of queued frames. Further frames are dropped.
@@ -58,7 +60,7 @@ impl TapSwitch {
         for (port, tap) in taps.iter().cloned().enumerate() {
             let (shared, macs) = (shared.clone(), macs.clone());
             std::thread::spawn(move || {
-                let mut random = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(port as u64 + 1);
+                let mut rng = SeededRng::new(port as u64);
                 let mut number = port as u64;
                 let mut buf = vec![0; 65_536];
                 while !shared.stop.load(Ordering::Relaxed) {
@@ -79,10 +81,7 @@ impl TapSwitch {
                     };
                     let mut queue = shared.queue.lock().expect("unpoisoned");
                     for out in outs {
-                        random ^= random << 13;
-                        random ^= random >> 7;
-                        random ^= random << 17;
-                        let lost = u32::try_from(random % 1000).expect("small") < link.loss;
+                        let lost = rng.permille(link.loss.into());
                         if lost || queue.len() >= QUEUE_MAX {
                             continue;
                         }

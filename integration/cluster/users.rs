@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use testkit::SeededRng;
+
 use crate::harness::RunningNode;
-use crate::harness::edits::{ALL, EditLedger, EditRng, LedgerWriter, LineEdit, files};
+use crate::harness::edits::{ALL, EditLedger, LedgerWriter, LineEdit, files};
 use crate::harness::git;
 
 /// Above this number of files, deletions outnumber creations.
@@ -47,13 +49,13 @@ impl<'a> SimulatedUser<'a> {
         }
     }
 
-    fn rng(&mut self) -> &mut EditRng {
+    fn rng(&mut self) -> &mut SeededRng {
         &mut self.writer.rng
     }
 
     /// Sleeps for a random time before the next edit.
     pub(super) fn pause(&mut self) {
-        let ms = self.rng().below(1_000) as u64;
+        let ms = self.rng().below(1_000);
         std::thread::sleep(Duration::from_millis(ms));
     }
 

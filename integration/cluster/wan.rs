@@ -2,16 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use super::net::{TestNetwork, cell, namespaces};
 use super::switch::{LinkQuality, TapSwitch};
+use crate::harness::net::{TestNetwork, cell};
 use crate::harness::tree::same_soon;
 use crate::harness::{RunningNode, TestCluster, wait_converged};
 
+#[needs::fuse]
+#[needs::namespaces]
 #[test]
 fn nodes_converge_over_slow_and_lossy_links() {
-    if !namespaces() {
-        return;
-    }
     let lab = TestCluster::new();
     let net = TestNetwork::bare(3, false);
     let link = LinkQuality {

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use testkit::SeededRng;
+
 use crate::harness::tree::real_tree;
 use crate::harness::{rounds, run};
 
@@ -72,12 +74,9 @@ fn timed(what: impl FnOnce()) -> Duration {
 }
 
 /// Returns a deterministic pseudorandom sequence.
-fn numbers(mut seed: u64) -> impl Iterator<Item = u64> {
-    std::iter::repeat_with(move || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005);
-        seed = seed.wrapping_add(1_442_695_040_888_963_407);
-        seed >> 20
-    })
+fn numbers(seed: u64) -> impl Iterator<Item = u64> {
+    let mut rng = SeededRng::new(seed);
+    std::iter::repeat_with(move || rng.next_u64())
 }
 
 fn shell(script: &str, at: &Path) {

@@ -9,7 +9,9 @@ use std::ffi::OsString;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use super::trace::{SyscallArg, TracedCall};
+use testkit::SeededRng;
+
+use crate::harness::trace::{SyscallArg, TracedCall};
 
 pub(crate) type Bytes = Arc<Vec<u8>>;
 
@@ -97,14 +99,6 @@ const ROOT: usize = 0;
 
 fn is_dir_flag(a: Option<&SyscallArg>) -> bool {
     a.is_some_and(|a| a.text.contains("O_DIRECTORY"))
-}
-
-/// A small deterministic random generator.
-fn next(seed: &mut u64) -> u64 {
-    *seed = seed
-        .wrapping_mul(6_364_136_223_846_793_005)
-        .wrapping_add(1_442_695_040_888_963_407);
-    *seed >> 33
 }
 
 impl DiskModel {
@@ -366,11 +360,11 @@ impl DiskModel {
     pub(crate) fn image(&self, v: CrashVariant) -> CrashImage {
         let mut out = CrashImage::default();
         let mut hasher = blake3::Hasher::new();
-        let mut seed = match v {
+        let mut rng = SeededRng::new(match v {
             CrashVariant::Some(s) => s,
             _ => 0,
-        };
-        self.walk(ROOT, Path::new(""), v, &mut seed, &mut out, &mut hasher);
+        });
+        self.walk(ROOT, Path::new(""), v, &mut rng, &mut out, &mut hasher);
         let hash = hasher.finalize();
         let half = hash.as_bytes().first_chunk::<16>().expect("16");
         out.fingerprint = (!matches!(v, CrashVariant::Some(_))).then(|| u128::from_le_bytes(*half));
@@ -382,7 +376,7 @@ impl DiskModel {
         n: usize,
         path: &Path,
         v: CrashVariant,
-        seed: &mut u64,
+        rng: &mut SeededRng,
         out: &mut CrashImage,
         hasher: &mut blake3::Hasher,
     ) {
@@ -397,7 +391,7 @@ impl DiskModel {
                         b.resize(f.now.len(), 0);
                         (Arc::new(b), f.kept_version, f.now.len())
                     }
-                    CrashVariant::Some(_) => (f.part(path, seed), 0, 0),
+                    CrashVariant::Some(_) => (f.part(path, rng), 0, 0),
                     _ => (f.kept.clone(), f.kept_version, f.kept.len()),
                 };
                 hasher.update(&[1]);
@@ -417,12 +411,7 @@ impl DiskModel {
                     }
                     CrashVariant::Some(_) => {
                         let mut names = d.kept.clone();
-                        for (name, to) in d
-                            .waiting
-                            .iter()
-                            .filter(|_| next(seed).is_multiple_of(2))
-                            .flatten()
-                        {
+                        for (name, to) in d.waiting.iter().filter(|_| rng.one_in(2)).flatten() {
                             match to {
                                 Some(n) => names.insert(name.clone(), *n),
                                 None => names.remove(name),
@@ -432,7 +421,7 @@ impl DiskModel {
                     }
                 };
                 for (name, child) in names {
-                    self.walk(child, &path.join(name), v, seed, out, hasher);
+                    self.walk(child, &path.join(name), v, rng, out, hasher);
                 }
                 hasher.update(&[3]);
             }
@@ -448,12 +437,12 @@ impl DiskModel {
 impl File {
     /// Applies a random subset of the unsynced writes. An overlay file gets a prefix, to match some
     /// earlier state.
-    fn part(&self, path: &Path, seed: &mut u64) -> Bytes {
+    fn part(&self, path: &Path, rng: &mut SeededRng) -> Bytes {
         let mut out = self.kept.as_ref().clone();
         let overlay = path.components().any(|c| c.as_os_str() == "overlay");
-        let first = usize::try_from(next(seed) % (self.waiting.len() as u64 + 1)).unwrap_or(0);
+        let first = rng.below(self.waiting.len() + 1);
         for (n, op) in self.waiting.iter().enumerate() {
-            if (overlay && n < first) || (!overlay && next(seed).is_multiple_of(2)) {
+            if (overlay && n < first) || (!overlay && rng.one_in(2)) {
                 apply(op, &mut out);
             }
         }

@@ -113,14 +113,7 @@ fn write_untraced(path: &Path, b: &[u8]) {
 }
 
 fn bytes(seed: u32, len: usize) -> Vec<u8> {
-    let mut x = seed.wrapping_mul(2_654_435_761).max(1);
-    let step = |_| {
-        x ^= x << 13;
-        x ^= x >> 17;
-        x ^= x << 5;
-        (x & 0xff) as u8
-    };
-    (0..len).map(step).collect()
+    testkit::noise(seed.into(), len)
 }
 
 impl WorkloadRun {

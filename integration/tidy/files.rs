@@ -26,6 +26,7 @@ const TOP_LEVEL: &[&str] = &[
     "packaging",
     "rust-toolchain.toml",
     "src",
+    "testkit",
 ];
 
 /// Banned text, with advice. The patterns are split so that the list does not match itself.
@@ -70,7 +71,7 @@ fn every_file_is_declared_as_a_module() {
         let Some((dir, name)) = file.path.rsplit_once('/') else {
             continue;
         };
-        if matches!(name, "main.rs" | "lib.rs") || dir == "examples" {
+        if matches!(name, "main.rs" | "lib.rs" | "mod.rs") || dir == "examples" {
             continue;
         }
         let by_name = format!("mod {};", name.trim_end_matches(".rs"));
@@ -78,7 +79,7 @@ fn every_file_is_declared_as_a_module() {
         let declared = files
             .iter()
             .any(|other| match other.path.strip_prefix(dir) {
-                Some(".rs" | "/lib.rs" | "/main.rs") => {
+                Some(".rs" | "/lib.rs" | "/main.rs" | "/mod.rs") => {
                     let code = strip_comments(&other.text);
                     code.contains(&by_name) || code.contains(&by_path)
                 }

@@ -3,9 +3,10 @@
 use std::fs;
 use std::process::Command;
 
+use testkit::fresh_noise;
+
 use super::super::{ATTRIBUTES, commit, days_later, failure, file_log, gc, retention};
 use super::{SECRET, assert_purged, files_with_secret, purge, states};
-use crate::harness::copies::noise;
 use crate::harness::git::{commit_all, git, init, rev};
 use crate::harness::mirrors::{
     add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
@@ -30,14 +31,12 @@ fn add(lab: &TestCluster, node: &RunningNode, bytes: &[u8]) -> String {
 }
 
 fn large_secret() -> Vec<u8> {
-    [noise(100_000), SECRET.into(), noise(100_000)].concat()
+    [fresh_noise(100_000), SECRET.into(), fresh_noise(100_000)].concat()
 }
 
+#[needs::fuse]
 #[test]
 fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     for name in ["accepted", "removed"] {
@@ -68,11 +67,9 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     assert_purged(&b);
 }
 
+#[needs::fuse]
 #[test]
 fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, ".gitattributes", ATTRIBUTES);
@@ -106,11 +103,9 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
     assert_purged(&a);
 }
 
+#[needs::fuse]
 #[test]
 fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let setup = lab.node("n1");
     let archive = concat!(
@@ -132,11 +127,9 @@ fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
     assert_purged(&node);
 }
 
+#[needs::fuse]
 #[test]
 fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.cli(&[
@@ -153,7 +146,7 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     commit(&a, "store.bin", &large);
     let version = file_log(&a, "store.bin").remove(0).id;
     let a = days_later(a.stop(), 2);
-    commit(&a, "store.bin", noise(5000));
+    commit(&a, "store.bin", fresh_noise(5000));
     commit(&a, "other", "other");
     let a = days_later(a.stop(), 5);
     commit(&a, "other", "later");
@@ -175,11 +168,9 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     assert_purged(&b);
 }
 
+#[needs::fuse]
 #[test]
 fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
-    if !harness::fuse() {
-        return;
-    }
     let (lab, port) = (TestCluster::new(), free_port());
     let (node, server) = (lab.first("a"), server_repository(&lab, "main"));
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
@@ -225,11 +216,9 @@ fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
     assert_purged(&node);
 }
 
+#[needs::fuse]
 #[test]
 fn tags_of_a_purged_blob_go_with_it() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, "key", SECRET);

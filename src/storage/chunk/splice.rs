@@ -247,17 +247,9 @@ pub fn apply_and_report(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use testkit::noise;
 
     use super::*;
-
-    /// Returns reproducible pseudorandom bytes.
-    fn noise(seed: u64, len: usize) -> Vec<u8> {
-        let mut out = vec![0; len];
-        let mut hash = blake3::Hasher::new();
-        hash.update(&seed.to_le_bytes());
-        hash.finalize_xof().fill(&mut out);
-        out
-    }
 
     fn len(bytes: &[u8]) -> u32 {
         u32::try_from(bytes.len()).unwrap()

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::sample::Index;
+use testkit::noise;
 
 use super::{HeadRecord, Journal, JournalEntry, JournalPatch};
 use crate::base::id::{BranchId, FileId, Oid};
@@ -19,16 +20,6 @@ fn id(n: u64) -> FileId {
 
 fn oid(n: u64) -> Oid {
     Oid::from([u8::try_from(n % 251).unwrap(); 20])
-}
-
-fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    let mut hasher = blake3::Hasher::new();
-    hasher
-        .update(&seed.to_le_bytes())
-        .finalize_xof()
-        .fill(&mut bytes);
-    bytes
 }
 
 /// Generates entries and patches of varying kinds.

@@ -5,17 +5,9 @@ use std::os::unix::fs::FileExt;
 
 use proptest::prelude::*;
 use sha2::Digest;
+use testkit::noise;
 
 use super::*;
-
-/// Returns reproducible pseudorandom bytes: the BLAKE3 output stream of `seed`.
-pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut out = vec![0; len];
-    let mut hash = blake3::Hasher::new();
-    hash.update(&seed.to_le_bytes());
-    hash.finalize_xof().fill(&mut out);
-    out
-}
 
 fn file_of(bytes: &[u8]) -> File {
     let mut f = tempfile::tempfile().unwrap();

@@ -10,19 +10,12 @@ use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use proptest::prelude::*;
+use testkit::noise;
 
 use super::disk::tape;
 use super::*;
 use crate::storage::chunk::cut;
 use crate::storage::chunk::{ChunkRef, ChunkedFile};
-
-pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut out = vec![0; len];
-    let mut hash = blake3::Hasher::new();
-    hash.update(&seed.to_le_bytes());
-    hash.finalize_xof().fill(&mut out);
-    out
-}
 
 /// Returns a small chunk with content determined by `n`.
 pub(super) fn chunk(n: u64) -> (ChunkId, Vec<u8>) {

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use testkit::SeededRng;
+
 use super::tape::{self, ChunkDiskOp};
 use super::*;
 use crate::storage::chunk::manifest;
@@ -268,11 +270,8 @@ fn flushed_data_survives_power_loss_at_any_point() {
     let (ops, log) = run_workload(dir.path());
     assert!(ops.len() > 120, "{}", ops.len());
     let mut power = PowerLossModel::default();
-    let mut seed = noise(9, 8).iter().fold(1u64, |s, b| s * 31 + u64::from(*b));
-    let mut random = move || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        seed >> 63 == 0
-    };
+    let mut rng = SeededRng::new(9);
+    let mut random = move || rng.one_in(2);
     let mut disks = 0;
     for n in 0..=ops.len() {
         let said = log.iter().rev().find(|(at, _)| *at <= n);

@@ -4,19 +4,11 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::cleanup::OrphanGuard;
-use crate::harness::{self, run};
+use super::cleanup::OrphanGuard;
+use super::{RunningNode, StartingNode, TestCluster, TestNodeBuilder, run};
 
-/// Returns whether to run tests that need namespaces. Panics if namespaces are unavailable and the
-/// tests are not explicitly disabled.
-pub(super) fn namespaces() -> bool {
-    if !harness::fuse() {
-        return false;
-    }
-    if std::env::var_os("CELLFS_NO_NETNS").is_some_and(|v| v == "1") {
-        eprintln!("skipped: CELLFS_NO_NETNS=1");
-        return false;
-    }
+/// Panics with the remedy if this process cannot create namespaces.
+fn require_namespaces() {
     for (program, word) in [("ip", "-V"), ("nft", "-v"), ("nsenter", "-V")] {
         let there = Command::new(program).arg(word).output().is_ok();
         assert!(
@@ -28,16 +20,15 @@ pub(super) fn namespaces() -> bool {
         rustix::process::geteuid().is_root(),
         "network namespaces need root; CELLFS_NO_NETNS=1 skips"
     );
-    true
 }
 
-pub(super) fn sh(script: &str) -> String {
+pub(crate) fn sh(script: &str) -> String {
     run(Command::new("sh").args(["-ec", script]))
 }
 
 /// A set of namespaces. Namespace I has an interface `eth0` with address `10.79.N.I/24`.
 #[derive(Debug)]
-pub(super) struct TestNetwork {
+pub(crate) struct TestNetwork {
     prefix: String,
     number: u8,
     count: usize,
@@ -54,7 +45,7 @@ fn numbered() -> (String, u8) {
 
 impl TestNetwork {
     /// Creates namespaces connected by a bridge in a separate namespace.
-    pub(super) fn bridge(count: usize) -> Self {
+    pub(crate) fn bridge(count: usize) -> Self {
         let net = Self::bare(count, true);
         let p = &net.prefix;
         sh(&format!(
@@ -74,7 +65,8 @@ impl TestNetwork {
     }
 
     /// Creates unconnected namespaces, to be attached to a bridge or the user-space switch.
-    pub(super) fn bare(count: usize, bridged: bool) -> Self {
+    pub(crate) fn bare(count: usize, bridged: bool) -> Self {
+        require_namespaces();
         let (prefix, number) = numbered();
         let mut names: Vec<_> = (1..=count).map(|i| format!("{prefix}i{i}")).collect();
         names.extend(bridged.then(|| format!("{prefix}b")));
@@ -94,36 +86,36 @@ impl TestNetwork {
     }
 
     /// Assigns the address of `eth0` in namespace `i`.
-    pub(super) fn address(&self, i: usize) {
+    pub(crate) fn address(&self, i: usize) {
         let (ns, ip) = (self.name(i), self.ip(i));
         sh(&format!(
             "ip -n {ns} addr add {ip}/24 dev eth0; ip -n {ns} link set eth0 up"
         ));
     }
 
-    pub(super) fn name(&self, i: usize) -> String {
+    pub(crate) fn name(&self, i: usize) -> String {
         format!("{}i{i}", self.prefix)
     }
 
-    pub(super) fn ip(&self, i: usize) -> String {
+    pub(crate) fn ip(&self, i: usize) -> String {
         format!("10.79.{}.{i}", self.number)
     }
 
     /// Returns the command prefix for entering network namespace `i`. Mounts stay shared.
-    pub(super) fn nsenter_prefix(&self, i: usize) -> [OsString; 2] {
+    pub(crate) fn nsenter_prefix(&self, i: usize) -> [OsString; 2] {
         let path = Path::new("/run/netns").join(self.name(i));
         ["nsenter".into(), format!("--net={}", path.display()).into()]
     }
 
     /// Returns a builder for a node in namespace `i`.
-    pub(super) fn node(&self, lab: &harness::TestCluster, i: usize) -> harness::TestNodeBuilder {
+    pub(crate) fn node(&self, lab: &TestCluster, i: usize) -> TestNodeBuilder {
         lab.node(&format!("n{i}"))
             .listen(&format!("{}:3838", self.ip(i)))
             .under(self.nsenter_prefix(i))
     }
 
     /// Drops packets from `other` to `me` unless `hears(me, other)`.
-    pub(super) fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
+    pub(crate) fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
         for i in 1..=self.count {
             let ns = self.name(i);
             let dropped: Vec<String> = (1..=self.count)
@@ -146,7 +138,7 @@ impl TestNetwork {
     }
 
     /// Removes every partition.
-    pub(super) fn heal(&self) {
+    pub(crate) fn heal(&self) {
         for i in 1..=self.count {
             sh(&format!("ip netns exec {} nft flush ruleset", self.name(i)));
         }
@@ -164,16 +156,12 @@ impl Drop for TestNetwork {
 }
 
 /// Starts a cell with a node in every namespace.
-pub(super) fn cell(net: &TestNetwork, lab: &harness::TestCluster) -> Vec<harness::RunningNode> {
+pub(crate) fn cell(net: &TestNetwork, lab: &TestCluster) -> Vec<RunningNode> {
     cell_with(net, lab, &[])
 }
 
 /// Like [`cell`], with extra command-line arguments.
-pub(super) fn cell_with(
-    net: &TestNetwork,
-    lab: &harness::TestCluster,
-    args: &[&str],
-) -> Vec<harness::RunningNode> {
+pub(crate) fn cell_with(net: &TestNetwork, lab: &TestCluster, args: &[&str]) -> Vec<RunningNode> {
     let first = net.node(lab, 1).args(args.iter().copied()).start();
     let ticket = first.invite(net.count);
     let mut nodes = vec![first];
@@ -181,6 +169,6 @@ pub(super) fn cell_with(
         .map(|i| net.node(lab, i).args(args.iter().copied()))
         .map(|setup| setup.join(&ticket).spawn())
         .collect();
-    nodes.extend(joining.into_iter().map(harness::StartingNode::ready));
+    nodes.extend(joining.into_iter().map(StartingNode::ready));
     nodes
 }

@@ -2,32 +2,25 @@
 //!
 //! A [`TestCluster`] owns a test's nodes, and kills and unmounts the nodes even if the test fails.
 //! A watchdog kills the nodes on timeout, which unblocks any call stuck on a mount.
+//!
+//! The harness is a module of both test programs and no part of the crate `testkit`, because it
+//! uses the program's types. A dev-dependency on `cellfs` would make the unit tests wait for a
+//! second build of the library.
 
 // Two test binaries share the harness, and neither uses every item.
 #![allow(dead_code)]
 
-// Explicit paths are needed because the file itself is included with `#[path]`.
-#[path = "harness/account.rs"]
 pub(crate) mod account;
-#[path = "harness/cleanup.rs"]
 pub(crate) mod cleanup;
-#[path = "harness/copies.rs"]
 pub(crate) mod copies;
-#[path = "harness/edits.rs"]
 pub(crate) mod edits;
-#[path = "harness/git.rs"]
 pub(crate) mod git;
-#[path = "harness/machine.rs"]
 mod machine;
-#[path = "harness/mirrors.rs"]
 pub(crate) mod mirrors;
-#[path = "harness/observers.rs"]
+pub(crate) mod net;
 pub(crate) mod observers;
-#[path = "harness/seeds.rs"]
-pub(crate) mod seeds;
-#[path = "harness/tree.rs"]
+pub(crate) mod trace;
 pub(crate) mod tree;
-#[path = "harness/waiting.rs"]
 mod waiting;
 
 use std::ffi::OsString;
@@ -47,6 +40,7 @@ use tempfile::TempDir;
 
 use cleanup::{OrphanGuard, TrackedProcess};
 pub(crate) use machine::{cpu_seconds, free_port, memory_mib};
+pub(crate) use testkit::rounds;
 pub(crate) use waiting::{wait_converged, wait_until};
 
 /// Timeout for events that normally take far less than a second.
@@ -58,20 +52,6 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(420);
 pub(crate) fn program() -> PathBuf {
     std::env::var_os("CELLFS_TEST_PROGRAM")
         .map_or_else(|| env!("CARGO_BIN_EXE_cellfs").into(), PathBuf::from)
-}
-
-/// Returns whether to run tests that mount. Panics if FUSE is missing and `CELLFS_NO_FUSE` is not
-/// set.
-pub(crate) fn fuse() -> bool {
-    if std::env::var_os("CELLFS_NO_FUSE").is_some_and(|v| v == "1") {
-        eprintln!("skipped: CELLFS_NO_FUSE=1");
-        return false;
-    }
-    assert!(
-        Path::new("/dev/fuse").exists(),
-        "this machine has no /dev/fuse; CELLFS_NO_FUSE=1 skips the tests that need it"
-    );
-    true
 }
 
 /// Returns the start of a command line that shifts the clock by an offset such as `+1h`.
@@ -92,14 +72,6 @@ pub(crate) fn tool(name: &str) -> PathBuf {
         .filter(|p| p.exists())
         .or_else(|| all.find(|p| p.exists()));
     found.unwrap_or_else(|| panic!("{name} is not installed: packaging/setup.sh --for-tests"))
-}
-
-/// Returns a repeat count from an environment variable, or the default.
-pub(crate) fn rounds(variable: &str, default: usize) -> usize {
-    std::env::var(variable)
-        .ok()
-        .and_then(|v| v.parse().ok())
-        .unwrap_or(default)
 }
 
 /// Runs a command, asserts success, and returns the standard output.
@@ -366,6 +338,10 @@ impl TestNodeBuilder {
 
     /// Starts the node and does not wait.
     pub(crate) fn spawn(self) -> StartingNode {
+        assert!(
+            !self.mount || Path::new("/dev/fuse").exists(),
+            "this machine has no /dev/fuse; CELLFS_NO_FUSE=1 skips the tests that need it"
+        );
         let mut line = self.wrap.clone();
         line.push(self.program.clone().into());
         line.push(if self.mount { "mount" } else { "serve" }.into());

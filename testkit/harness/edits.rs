@@ -16,6 +16,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::fs::{AtFlags, StatxFlags};
+use testkit::SeededRng;
 
 /// Length of a line, including the newline.
 pub(crate) const LINE: usize = 32;
@@ -69,24 +70,6 @@ pub(crate) fn tokens(bytes: &[u8]) -> (Vec<LineToken>, Vec<String>) {
 
 fn text(of: &[LineToken]) -> Vec<u8> {
     of.iter().flat_map(|t| t.line()).collect()
-}
-
-/// A seeded random number generator (splitmix64).
-#[derive(Debug, Clone)]
-pub(crate) struct EditRng(pub(crate) u64);
-
-impl EditRng {
-    pub(crate) fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        usize::try_from((z ^ (z >> 31)) >> 1).expect("63 bits") % n.max(1)
-    }
-
-    pub(crate) fn percent(&mut self, of: usize) -> bool {
-        self.below(100) < of
-    }
 }
 
 /// Thread-safe record of the lines written and removed by the writers.
@@ -172,7 +155,7 @@ pub(crate) const ALL: [SaveStyle; 4] = [
 #[derive(Debug)]
 pub(crate) struct LedgerWriter<'a> {
     ledger: &'a EditLedger,
-    pub(crate) rng: EditRng,
+    pub(crate) rng: SeededRng,
     id: u16,
     next: u32,
     /// Percentage of edits that replace a line instead of inserting.
@@ -187,7 +170,7 @@ pub(crate) struct LedgerWriter<'a> {
 
 impl<'a> LedgerWriter<'a> {
     pub(crate) fn new(ledger: &'a EditLedger, id: u16, first: u32, seed: u64) -> Self {
-        let rng = EditRng(seed ^ (u64::from(id) << 32));
+        let rng = SeededRng::new(seed ^ (u64::from(id) << 32));
         Self {
             ledger,
             rng,

@@ -10,12 +10,6 @@ use super::{RunningNode, wait_until};
 /// Timeout for evicting unwanted content, allowing for concurrent tests.
 pub(crate) const LONG: Duration = Duration::from_secs(90);
 
-pub(crate) fn noise(len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    super::seeds::fill_seeded(&mut bytes);
-    bytes
-}
-
 pub(crate) fn where_report(node: &RunningNode, path: &str) -> PlacementReport {
     let at = node.at(path);
     let told = node.cli(&["where", "--json", at.to_str().expect("UTF-8")]);
