@@ -65,6 +65,7 @@ fn loopback_clients_read_status_without_a_token() {
     assert!(send(server.addr, post).starts_with("HTTP/1.1 405"));
 }
 
+#[needs::namespaces]
 #[test]
 fn remote_plain_http_gets_only_node_info_by_default() {
     with_remote_address(check_remote_plain_http);
@@ -113,6 +114,7 @@ fn handshake_succeeds(port: u16, alpn: &str) -> bool {
     client.output().expect("openssl runs").status.success()
 }
 
+#[needs::namespaces]
 #[test]
 fn one_port_speaks_tls_and_plain() {
     with_remote_address(check_tls_and_plain);

@@ -8,7 +8,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use cellfs::interfaces::http::load_tls;
-use client::{LfsClient, noise, sha256};
+use client::{LfsClient, sha256};
+use testkit::fresh_noise;
 
 use crate::git_gateway::combined_output;
 use crate::git_gateway::host::{READ, TestServer, WRITE};
@@ -36,7 +37,7 @@ fn assert_content(path: &Path, bytes: &[u8]) {
 
 #[test]
 fn pushed_files_can_be_cloned() {
-    let large = noise(3 << 20);
+    let large = fresh_noise(3 << 20);
     let files: [(&str, &[u8]); 4] = [
         ("a.bin", b"a"),
         ("b.bin", &large[..65_536]),
@@ -79,7 +80,7 @@ fn push_and_clone_work_over_tls() {
     let server = TestServer::start_with("127.0.0.1:0", |site| site.tls = Some(tls));
     let url = server.url(WRITE, "cell").replace("http:", "https:");
     let first = client.repo("first");
-    let bytes = noise(1 << 20);
+    let bytes = fresh_noise(1 << 20);
     std::fs::write(first.join("a.bin"), &bytes).expect("written");
     client.commit(&first, "a");
     let said = client.traced(&first, &["push", &url, "main"]);
@@ -127,7 +128,7 @@ fn read_token_can_download_but_not_upload() {
 
 #[test]
 fn interrupted_download_resumes() {
-    let bytes = noise(2 << 20);
+    let bytes = fresh_noise(2 << 20);
     let (server, client) = start_with_files(&[("a.bin", &bytes)]);
     let url = server.url(READ, "cell");
     let skip = "filter.lfs.smudge=git-lfs smudge --skip -- %f";
@@ -169,7 +170,7 @@ fn full_disk_rejects_the_upload() {
     let before = server.objects("cell");
     server.host.is_full.store(true, Ordering::SeqCst);
     let first = client.path("first");
-    std::fs::write(first.join("b.bin"), noise(1 << 20)).expect("written");
+    std::fs::write(first.join("b.bin"), fresh_noise(1 << 20)).expect("written");
     client.commit(&first, "two");
     let said = client.fails(&first, &["push", "origin", "main"]);
     assert!(said.contains("the disk of this node is full"), "{said}");

@@ -6,8 +6,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use testkit::fresh_noise;
+
 use crate::harness::{RunningNode, SOON, TestCluster, git, run, wait_until};
-use crate::lfs_gateway::client::{LfsClient, noise, sha256};
+use crate::lfs_gateway::client::{LfsClient, sha256};
 
 const SKIP: [&str; 4] = [
     "-c",
@@ -54,7 +56,7 @@ fn count(dir: &Path) -> usize {
 #[test]
 fn pushed_files_survive_kill_and_gc() {
     let lab = TestCluster::new();
-    let large = noise(9 << 20);
+    let large = fresh_noise(9 << 20);
     let files: [(&str, &[u8]); 3] = [("a.bin", b"a"), ("b.bin", &large), ("c.bin", b"")];
     let (node, client) = start_with_files(&lab, &files);
     clone(&client, &node, "one");
@@ -88,10 +90,11 @@ fn main_of(client: &LfsClient, node: &RunningNode) -> String {
     client.ok(&client.home(), &args)
 }
 
+#[needs::fuse]
 #[test]
 fn pushed_files_are_available_from_a_peer() {
     let lab = TestCluster::new();
-    let (small, large) = (noise(3000), noise(9 << 20));
+    let (small, large) = (fresh_noise(3000), fresh_noise(9 << 20));
     let (node, client) = start_with_files(&lab, &[("a.bin", &small), ("b.bin", &large)]);
     let other = lab.node("b").join(&node.invite(1)).start();
     let there = other.dir().to_owned();
@@ -117,11 +120,12 @@ fn pushed_files_are_available_from_a_peer() {
     other.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn mounted_large_files_are_lfs_objects() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    let (first, second) = (noise(5 << 20), noise(6 << 20));
+    let (first, second) = (fresh_noise(5 << 20), fresh_noise(6 << 20));
     node.write(
         ".gitattributes",
         "*.bin filter=lfs diff=lfs merge=lfs -text\n",
@@ -162,7 +166,7 @@ fn mounted_large_files_are_lfs_objects() {
 #[test]
 fn lost_object_is_reported_and_can_be_pushed_again() {
     let lab = TestCluster::new();
-    let large = noise(5 << 20);
+    let large = fresh_noise(5 << 20);
     let (node, client) = start_with_files(&lab, &[("a.bin", b"a"), ("b.bin", &large)]);
     // Delete the content but keep the index entry, as after disk damage.
     let mut setup = node.kill();
@@ -198,7 +202,7 @@ fn upload_is_cleaned_up_after_kill_or_full_disk() {
     let node = setup.start();
     let client = LfsClient::new();
     let first = client.repo("first");
-    fs::write(first.join("a.bin"), noise(60 << 20)).expect("written");
+    fs::write(first.join("a.bin"), fresh_noise(60 << 20)).expect("written");
     client.commit(&first, "too large");
     let url = node.url("cell");
     client.ok(&first, &["remote", "add", "origin", &url]);
@@ -206,7 +210,7 @@ fn upload_is_cleaned_up_after_kill_or_full_disk() {
     assert!(said.contains("the disk of this node is full"), "{said}");
     let incoming = node.state().join("volumes/cell/lfs/incoming");
     assert_eq!(count(&incoming), 0);
-    let kept = noise(6 << 20);
+    let kept = fresh_noise(6 << 20);
     client.ok(&first, &["checkout", "-q", "--orphan", "other"]);
     fs::write(first.join("a.bin"), &kept).expect("written");
     client.commit(&first, "small enough");
@@ -223,7 +227,7 @@ fn upload_is_cleaned_up_after_kill_or_full_disk() {
         .and_then(|(_, rest)| rest.split_once('/'));
     let mut stream = TcpStream::connect(addr.expect("a host").0).expect("connected");
     stream.write_all(head.as_bytes()).expect("sent");
-    stream.write_all(&noise(4 << 20)).expect("sent");
+    stream.write_all(&fresh_noise(4 << 20)).expect("sent");
     wait_until(
         SOON,
         || count(&incoming) == 1,

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use rustix::mount::{MountFlags, mount};
+use testkit::fresh_noise;
 
 use super::curl::CurlClient;
-use crate::harness::copies::noise;
 use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn wait_for_uploads(node: &RunningNode, count: usize) {
@@ -30,6 +30,7 @@ fn start_upload(client: &CurlClient, name: &str) -> TcpStream {
     stream
 }
 
+#[needs::fuse]
 #[test]
 fn unfinished_uploads_are_limited_and_leave_nothing() {
     let lab = TestCluster::new();
@@ -40,7 +41,7 @@ fn unfinished_uploads_are_limited_and_leave_nothing() {
     wait_for_uploads(&a, 64);
     assert!(
         client
-            .put("more", noise(200_000))
+            .put("more", fresh_noise(200_000))
             .expect(429)
             .text()
             .contains("64")
@@ -50,11 +51,12 @@ fn unfinished_uploads_are_limited_and_leave_nothing() {
     let _interrupted = start_upload(&client, "dir/new");
     wait_for_uploads(&a, 1);
     let a = a.kill().start();
-    client.put("after", noise(200_000)).expect(201);
+    client.put("after", fresh_noise(200_000)).expect(201);
     wait_for_uploads(&a, 0);
     assert!(a.has("kept", "old") && !a.at("dir").exists());
 }
 
+#[needs::fuse]
 #[test]
 fn a_full_disk_refuses_writes_and_serves_reads() {
     let lab = TestCluster::new();
@@ -63,17 +65,18 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     let a = lab.first("a");
     let client = CurlClient::writer(&a);
     client.put("kept", "old").expect(201);
-    client.put("kept", noise(20 << 20)).expect(507);
-    assert!(std::fs::write(disk.join("filler"), noise(20 << 20)).is_err());
+    client.put("kept", fresh_noise(20 << 20)).expect(507);
+    assert!(std::fs::write(disk.join("filler"), fresh_noise(20 << 20)).is_err());
     // A smaller write would fit the space that the journal has reserved.
-    client.put("kept", noise(100_000)).expect(507);
-    client.put("/v1/objects", noise(20_000)).expect(507);
+    client.put("kept", fresh_noise(100_000)).expect(507);
+    client.put("/v1/objects", fresh_noise(20_000)).expect(507);
     assert_eq!(client.get("kept").expect(200).text(), "old");
     std::fs::remove_file(disk.join("filler")).expect("removed");
     client.put("kept", "new").expect(200);
     assert!(a.kill().start().has("kept", "new"));
 }
 
+#[needs::fuse]
 #[test]
 fn a_member_whose_disk_cannot_sync_confirms_nothing() {
     let lab = TestCluster::new();
@@ -112,6 +115,7 @@ fn a_member_whose_disk_cannot_sync_confirms_nothing() {
     assert_eq!(reply.expect(504).header("cellfs-replicas"), "1/2");
 }
 
+#[needs::fuse]
 #[test]
 fn memory_does_not_grow_with_the_body() {
     let lab = TestCluster::new();
@@ -134,6 +138,7 @@ fn memory_does_not_grow_with_the_body() {
     assert!(large < small + 48, "{small} MiB, then {large} MiB");
 }
 
+#[needs::fuse]
 #[test]
 fn a_refusal_reaches_a_client_that_sends_its_whole_body_first() {
     let lab = TestCluster::new();

@@ -6,10 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::process::Command;
 
+use testkit::fresh_noise;
+
 use super::curl::CurlClient;
-use crate::harness::copies::noise;
 use crate::harness::{TestCluster, run};
 
+#[needs::fuse]
 #[test]
 fn a_write_is_a_change_of_the_folder_by_its_token() {
     let lab = TestCluster::new();
@@ -66,6 +68,7 @@ fn a_write_is_a_change_of_the_folder_by_its_token() {
     client.get("users/17").expect(404);
 }
 
+#[needs::fuse]
 #[test]
 fn ranges_and_conditions_hold_for_small_and_large_files() {
     let lab = TestCluster::new();
@@ -76,7 +79,11 @@ fn ranges_and_conditions_hold_for_small_and_large_files() {
         ("b.PNG", 300_000, "image/png"),
         ("c", 5 << 20, "application/octet-stream"),
     ] {
-        let (bytes, put, get) = (noise(len), &format!("PUT {name}"), &format!("GET {name}"));
+        let (bytes, put, get) = (
+            fresh_noise(len),
+            &format!("PUT {name}"),
+            &format!("GET {name}"),
+        );
         let write =
             |header: &str| client.send(put, &[header, "Transfer-Encoding: chunked"], Some(&bytes));
         write("If-Match: *").expect(412);
@@ -112,12 +119,13 @@ fn ranges_and_conditions_hold_for_small_and_large_files() {
             .expect(412);
     }
     client.put(".gitattributes", "*.bin large=1kb").expect(201);
-    client.put("small.bin", noise(2000)).expect(201);
+    client.put("small.bin", fresh_noise(2000)).expect(201);
     assert!(a.cli(&["where", "small.bin"]).contains("a (all)"));
     assert_eq!(client.put("empty", "").expect(201).json()["path"], "empty");
     assert_eq!(client.get("empty").expect(200).body, b"");
 }
 
+#[needs::fuse]
 #[test]
 fn directories_are_made_renamed_copied_and_deleted() {
     let lab = TestCluster::new();
@@ -181,6 +189,7 @@ fn directories_are_made_renamed_copied_and_deleted() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn names_pass_unchanged_and_bad_requests_change_nothing() {
     let lab = TestCluster::new();
@@ -238,7 +247,9 @@ fn names_pass_unchanged_and_bad_requests_change_nothing() {
             .header("allow")
             .contains("PUT")
     );
-    CurlClient::reader(&a).put("a", noise(1 << 20)).expect(403);
+    CurlClient::reader(&a)
+        .put("a", fresh_noise(1 << 20))
+        .expect(403);
     let basic = data_encoding::BASE64.encode(format!("me:{}", client.token).as_bytes());
     let from_page = [
         &format!("Authorization: Basic {basic}"),

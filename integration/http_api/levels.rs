@@ -5,11 +5,13 @@ use std::fs::File;
 use std::io::Write;
 
 use serde_json::Value;
+use testkit::fresh_noise;
 
 use super::curl::CurlClient;
-use crate::harness::copies::{noise, where_file};
+use crate::harness::copies::where_file;
 use crate::harness::{RunningNode, TestCluster};
 
+#[needs::fuse]
 #[test]
 fn conditional_writes_through_all_nodes_meet_at_the_leader() {
     let lab = TestCluster::new();
@@ -62,7 +64,7 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
         .iter()
         .position(|it| judges.contains(&it.id))
         .expect("a member");
-    let (other, big) = (&clients[(owner + 1) % 3], noise(5 << 20));
+    let (other, big) = (&clients[(owner + 1) % 3], fresh_noise(5 << 20));
     other.put(TARGET, &big).expect(200);
     assert!(other.get(TARGET).expect(200).body == big);
     assert_eq!(
@@ -76,6 +78,7 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
     assert_eq!(successor.header("cellfs-node"), located["nodes"][1]["node"]);
 }
 
+#[needs::fuse]
 #[test]
 fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
     let lab = TestCluster::new();
@@ -87,7 +90,10 @@ fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
         .start();
     let client = CurlClient::writer(&a);
     let replicas = |name: &str, len| {
-        let reply = client.put(&format!("{name}?consistency=all&timeout=60s"), noise(len));
+        let reply = client.put(
+            &format!("{name}?consistency=all&timeout=60s"),
+            fresh_noise(len),
+        );
         reply.expect(201).header("cellfs-replicas").to_owned()
     };
     assert_eq!(
@@ -96,7 +102,7 @@ fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
     );
     thin.cli(&["pin", "pinned"]);
     assert_eq!(replicas("pinned", 6 << 20), "3/3");
-    a.write("by-folder", noise(7 << 20));
+    a.write("by-folder", fresh_noise(7 << 20));
     assert_eq!(a.cli(&["sync", "--timeout", "60s"]), "durable on 2 of 2");
     drop(a.kill());
     for (node, name) in [(&b, "large"), (&b, "by-folder"), (&thin, "pinned")] {
@@ -119,6 +125,7 @@ fn write_and_sync(node: &RunningNode, name: &str) -> Result<(), Option<i32>> {
     file.sync_all().map_err(|error| error.raw_os_error())
 }
 
+#[needs::fuse]
 #[test]
 fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
     let lab = TestCluster::new();

@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use testkit::fresh_noise;
+
 use super::curl::CurlClient;
-use crate::harness::copies::noise;
 use crate::harness::{TestCluster, wait_converged};
 
 /// Follows `next_url`, and calls `between` after each page.
@@ -18,6 +19,7 @@ fn all_keys(client: &CurlClient, first: &str, between: impl Fn()) -> Vec<String>
     keys
 }
 
+#[needs::fuse]
 #[test]
 fn pages_are_sorted_complete_and_stable_under_writes() {
     let lab = TestCluster::new();
@@ -72,6 +74,7 @@ fn pages_are_sorted_complete_and_stable_under_writes() {
     );
 }
 
+#[needs::fuse]
 #[test]
 fn a_merged_view_lists_its_conflict_copies_and_keeps_its_version() {
     let lab = TestCluster::new();
@@ -99,6 +102,7 @@ fn a_merged_view_lists_its_conflict_copies_and_keeps_its_version() {
     assert_eq!(all_keys(&client, &then, || {}), keys);
 }
 
+#[needs::fuse]
 #[test]
 fn a_read_token_gets_nothing_that_clones_leave_out() {
     let lab = TestCluster::new();
@@ -107,7 +111,7 @@ fn a_read_token_gets_nothing_that_clones_leave_out() {
     let early = writer.put("p/.env", "early").expect(201);
     writer.put("p/.gitignore", ".env\nbuild/\n").expect(201);
     writer.put("p/.env", "secret").expect(200);
-    writer.put("p/build/big", noise(5 << 20)).expect(201);
+    writer.put("p/build/big", fresh_noise(5 << 20)).expect(201);
     writer.put("p/public", "public").expect(201);
     let place: serde_json::Value =
         serde_json::from_str(&a.cli(&["where", "--json", "p/build/big"])).expect("JSON");

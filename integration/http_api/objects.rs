@@ -1,13 +1,14 @@
 //! Content by id: shared with the commands, replicated, and deleted for good.
 
 use serde_json::json;
+use testkit::fresh_noise;
 
 use super::curl::CurlClient;
-use crate::harness::copies::noise;
 use crate::harness::{SOON, TestCluster, wait_until};
 
 const HELLO: &str = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
 
+#[needs::fuse]
 #[test]
 fn objects_spread_at_their_level_and_stay_deleted() {
     let lab = TestCluster::new();
@@ -36,7 +37,7 @@ fn objects_spread_at_their_level_and_stay_deleted() {
     assert_eq!(stored.header("cellfs-replicas"), "3/3");
 
     let c = c.kill();
-    let big = noise(5 << 20);
+    let big = fresh_noise(5 << 20);
     on_a.put("/v1/objects?consistency=all&timeout=200ms", &big)
         .expect(504);
     let stored = on_a

@@ -6,6 +6,7 @@ use std::process::Command;
 use super::curl::CurlClient;
 use crate::harness::{TestCluster, run, tool};
 
+#[needs::fuse]
 #[test]
 fn requests_and_a_generated_client_use_the_api() {
     let lab = TestCluster::new();

@@ -29,10 +29,6 @@ fn create_namespace() -> File {
 
 /// Runs `test` on a thread in such a namespace. Its threads and processes inherit the namespace.
 pub(super) fn with_remote_address(test: fn()) {
-    if std::env::var_os("CELLFS_NO_NETNS").is_some_and(|it| it == "1") {
-        eprintln!("skipped: CELLFS_NO_NETNS=1");
-        return;
-    }
     let namespace = create_namespace();
     let inside = std::thread::spawn(move || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))

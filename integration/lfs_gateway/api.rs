@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use cellfs::interfaces::lfs::{BATCH_OBJECTS_MAX, JSON_BYTES_MAX, UPLOADS_MAX};
 use serde_json::{Value, json};
+use testkit::fresh_noise;
 
-use super::client::{noise, sha256};
+use super::client::sha256;
 use crate::git_gateway::host::{READ, TestServer, WRITE, eventually};
 
 const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
@@ -111,7 +112,7 @@ fn batch(server: &TestServer, operation: &str, objects: &Value) -> RawResponse {
 /// Starts a gateway and uploads an object. Returns the server, the content and the object id.
 fn start_with_object() -> (TestServer, Vec<u8>, String) {
     let server = TestServer::start();
-    let bytes = noise(300_000);
+    let bytes = fresh_noise(300_000);
     let id = sha256(&bytes);
     let r = put(&server, &format!("objects/{id}"), bytes.len(), &bytes);
     assert_eq!(r.status, 200, "{}", r.text());
@@ -310,7 +311,7 @@ fn range_requests_are_served() {
 #[test]
 fn download_resumes_with_a_range_request() {
     let server = TestServer::start();
-    let bytes = noise(8 << 20);
+    let bytes = fresh_noise(8 << 20);
     let object = format!("objects/{}", sha256(&bytes));
     assert_eq!(put(&server, &object, bytes.len(), &bytes).status, 200);
     let mut stream = TcpStream::connect(server.addr).expect("connected");
@@ -433,7 +434,7 @@ fn upload_with_wrong_hash_or_size_is_rejected() {
 fn interrupted_upload_leaves_no_file() {
     let (server, _, _) = start_with_object();
     let before = server.objects("cell");
-    let bytes = noise(4 << 20);
+    let bytes = fresh_noise(4 << 20);
     let path = api("cell", &format!("objects/{}", sha256(&bytes)));
     let more = format!("Content-Length: {}\r\n", bytes.len());
     let head = head("PUT", &path, WRITE, &more);

@@ -7,13 +7,6 @@ use sha2::Digest;
 
 use crate::git_gateway::{combined_output, git};
 
-/// Returns random bytes.
-pub(crate) fn noise(len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    getrandom::fill(&mut bytes).expect("chance");
-    bytes
-}
-
 /// Returns the git-lfs object id of `bytes`.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&sha2::Sha256::digest(bytes))

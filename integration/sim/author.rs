@@ -19,8 +19,7 @@ use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs::storage::journal::JournalPatch;
 use cellfs::volume::numbers::BranchCounters;
 use cellfs::volume::view::View;
-
-use super::plan::SimRng;
+use testkit::SeededRng;
 
 /// Few names, to provoke collisions.
 const NAMES: [&str; 4] = ["p", "q", "d", "e"];
@@ -75,7 +74,7 @@ pub(super) struct SimUser<'a> {
     pub(super) view: &'a View,
     pub(super) cache: &'a TrieCache,
     pub(super) counters: &'a mut BranchCounters,
-    pub(super) rng: &'a mut SimRng,
+    pub(super) rng: &'a mut SeededRng,
     /// The next token.
     pub(super) token: &'a mut u64,
     pub(super) now_ns: i64,
@@ -137,7 +136,7 @@ impl SimUser<'_> {
     }
 
     fn some_name(&mut self) -> EntryName {
-        let name = NAMES[self.rng.index(NAMES.len())];
+        let name = NAMES[self.rng.below(NAMES.len())];
         EntryName::new(name).expect("a valid name")
     }
 
@@ -200,7 +199,7 @@ impl SimUser<'_> {
         match lines.len() {
             0 | 1 => lines = vec![format!("t{token}")],
             n => {
-                let at = self.rng.index(n);
+                let at = self.rng.below(n);
                 lines[at] = format!("t{token}");
             }
         }

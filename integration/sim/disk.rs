@@ -12,8 +12,7 @@ use cellfs::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectSt
 use cellfs::storage::journal::JournalEntry;
 use cellfs::volume::VolumeResult;
 use cellfs::volume::chain::CommitStorage;
-
-use super::plan::SimRng;
+use testkit::SeededRng;
 
 /// Objects shared across the simulated disks, to save memory.
 pub(super) type SharedObjectPool = Arc<Mutex<HashMap<Oid, GitObject>>>;
@@ -96,7 +95,7 @@ impl SimDisk {
     }
 
     /// Simulates a power loss, keeping a random prefix of the unsynced entries.
-    pub(super) fn crash(&self, rng: &mut SimRng) {
+    pub(super) fn crash(&self, rng: &mut SeededRng) {
         let mut d = self.lock();
         let unsynced = d.last.saturating_sub(d.synced);
         let kept = d.synced + rng.below(unsynced + 1);

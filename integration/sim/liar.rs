@@ -12,7 +12,7 @@ use super::world::SimWorld;
 
 impl SimWorld {
     fn random_id(&mut self) -> Oid {
-        id_of(ObjectKind::Blob, &self.rng.next().to_le_bytes())
+        id_of(ObjectKind::Blob, &self.rng.next_u64().to_le_bytes())
     }
 
     /// Returns an announcement validly signed by machine `m`.

@@ -89,7 +89,7 @@ impl SimWorld {
         let states = Arc::new(states);
         let count = self.nodes.len();
         for _ in 0..2 {
-            let to = self.rng.index(count);
+            let to = self.rng.below(count);
             // Gossip is a two-way exchange.
             if to != m && self.is_connected(m, to) && !self.rng.permille(self.plan.loss) {
                 self.send(m, to, SimMessage::States(states.clone()));
@@ -220,7 +220,7 @@ impl SimWorld {
         let next = self.rng.below(2 * self.plan.cut_every);
         self.after(next, SimEvent::Cut);
         let count = self.nodes.len();
-        let (a, b) = (self.rng.index(count), self.rng.index(count));
+        let (a, b) = (self.rng.below(count), self.rng.below(count));
         if a != b {
             self.cuts.insert((a, b));
             self.update_connection_later(a, b);

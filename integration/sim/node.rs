@@ -30,10 +30,11 @@ use cellfs::volume::numbers::BranchCounters;
 use cellfs::volume::recover::{self, ReplayInput};
 use cellfs::volume::view::{HeadInfo, View};
 use cellfs::volume::{AuthorIdentity, VolumeResult};
+use testkit::SeededRng;
 
 use super::author::{SimUser, UserAction};
 use super::disk::SimDisk;
-use super::plan::{Ms, SimRng};
+use super::plan::Ms;
 
 /// Virtual time begins here: milliseconds since 1970.
 const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -229,11 +230,11 @@ impl SimMachine {
     /// Starts the node, recovering from the disk.
     pub(super) fn start(
         &mut self,
-        rng: &mut SimRng,
+        rng: &mut SeededRng,
         now: Ms,
     ) -> VolumeResult<Vec<ReplicationEffect>> {
         let cache = TrieCache::new(CACHE);
-        let mut counters = BranchCounters::begin(rng.next());
+        let mut counters = BranchCounters::begin(rng.next_u64());
         let entries = self.disk.entries();
         let found = ReplayInput {
             entries: &entries,
@@ -252,7 +253,7 @@ impl SimMachine {
         let shown = frontier(&done.view);
         self.starts += 1;
         self.run = Some(SimProcess {
-            machine: ReplicationMachine::new(rng.next()),
+            machine: ReplicationMachine::new(rng.next_u64()),
             counters,
             view: done.view,
             cache,
@@ -274,7 +275,7 @@ impl SimMachine {
     /// Performs a random user action. Returns the action if fsynced.
     pub(super) fn act(
         &mut self,
-        rng: &mut SimRng,
+        rng: &mut SeededRng,
         token: &mut u64,
         now: Ms,
         fsync: bool,
@@ -530,7 +531,7 @@ impl SimMachine {
     }
 
     /// Packs and syncs pending data, and sometimes restarts the journal.
-    pub(super) fn flush_held(&mut self, rng: &mut SimRng) {
+    pub(super) fn flush_held(&mut self, rng: &mut SeededRng) {
         let Some(run) = &self.run else { return };
         if !self.disk.needs_flush() {
             return;

@@ -2,52 +2,14 @@
 //! platform independent.
 
 use cellfs::base::id::NodeId;
+use testkit::SeededRng;
 
 /// Milliseconds of virtual time.
 pub(super) type Ms = u64;
 
-/// A seeded random number generator.
-#[derive(Debug, Clone)]
-pub(super) struct SimRng(u64);
-
-impl SimRng {
-    pub(super) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0xD134_2543_DE82_EF95) ^ 0x5851_F42D_4C95_7F2D)
-    }
-
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a number less than `n`.
-    pub(super) fn below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
-    }
-
-    /// Returns an index less than `len`.
-    pub(super) fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("an index")
-    }
-
-    pub(super) fn between(&mut self, from: u64, to: u64) -> u64 {
-        from + self.below(to - from + 1)
-    }
-
-    /// Returns true with the given probability in thousandths.
-    pub(super) fn permille(&mut self, often: u64) -> bool {
-        self.below(1000) < often
-    }
-
-    pub(super) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        if from.is_empty() {
-            return None;
-        }
-        Some(from[self.index(from.len())].clone())
-    }
+/// Returns the generator for a seed of the simulator. Recorded seeds depend on these constants.
+pub(super) fn scrambled_rng(seed: u64) -> SeededRng {
+    SeededRng::new(seed.wrapping_mul(0xD134_2543_DE82_EF95) ^ 0x5851_F42D_4C95_7F2D)
 }
 
 /// The parameters of a run. A seed enables only some faults, so no fault is always masked.
@@ -99,14 +61,14 @@ pub(super) struct SimPlan {
 impl SimPlan {
     /// The plan of a seed.
     pub(super) fn of(seed: u64) -> Self {
-        let mut r = SimRng::new(seed);
+        let mut r = scrambled_rng(seed);
         let nodes = match r.below(100) {
             0..70 => r.between(3, 6),
             70..92 => r.between(7, 14),
             _ => r.between(15, 30),
         };
         let n = usize::try_from(nodes).expect("small");
-        let forges = SimRng::new(seed ^ 0xF0_63E5).permille(400);
+        let forges = scrambled_rng(seed ^ 0xF0_63E5).permille(400);
         let mut on = |often: u64, from: u64, to: u64| {
             let value = r.between(from, to);
             if r.permille(often) { value } else { 0 }

@@ -11,12 +11,13 @@ use cellfs::network::replicator::cover::OrphanedHeads;
 use cellfs::network::replicator::exchange::HaveSet;
 use cellfs::network::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
 use cellfs::volume::VolumeResult;
+use testkit::SeededRng;
 
 use super::author::UserAction;
 use super::check::SimLedger;
 use super::disk::{SharedObjectPool, SimDisk, SimDiskImage};
 use super::node::{SimGossipState, SimMachine, SimMembership, frontier};
-use super::plan::{Ms, SimPlan, SimRng, node_id};
+use super::plan::{Ms, SimPlan, node_id, scrambled_rng};
 
 /// Interval of replicator ticks. A silent fetch times out after 20 s; a rejected fetch fails
 /// immediately.
@@ -127,7 +128,7 @@ pub(super) struct SimReport {
 /// The complete state of a simulation.
 pub(super) struct SimWorld {
     pub(super) plan: SimPlan,
-    pub(super) rng: SimRng,
+    pub(super) rng: SeededRng,
     pub(super) now: Ms,
     pub(super) nodes: Vec<SimMachine>,
     pub(super) ledger: SimLedger,
@@ -157,7 +158,7 @@ impl SimWorld {
     pub(super) fn new(plan: SimPlan) -> Self {
         let count = plan.nodes + plan.leavers;
         let mut w = Self {
-            rng: SimRng::new(plan.seed ^ 0x00C0_FFEE),
+            rng: scrambled_rng(plan.seed ^ 0x00C0_FFEE),
             now: 0,
             nodes: Vec::new(),
             ledger: SimLedger::default(),
@@ -356,7 +357,7 @@ impl SimWorld {
                 self.after(next, SimEvent::Crash);
                 if let Some(m) = self.some_honest() {
                     if self.rng.permille(500) {
-                        let uses = u32::try_from(self.rng.below(12)).expect("small");
+                        let uses = self.rng.below(12);
                         self.nodes[m].disk.die_at(uses);
                     } else {
                         self.crash(m);

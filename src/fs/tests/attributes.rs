@@ -1,6 +1,8 @@
 //! Tests of large-file thresholds set in `.gitattributes`.
 
-use super::large::{TEST_THRESHOLD, bytes, kind, noise, put_bytes};
+use testkit::noise;
+
+use super::large::{TEST_THRESHOLD, bytes, kind, put_bytes};
 use super::*;
 use crate::model::record::git_tree;
 use crate::storage::chunk::pointer::parse_pointer;

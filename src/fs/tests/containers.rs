@@ -2,8 +2,10 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use testkit::noise;
+
 use super::large::{
-    LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, kind, noise, put_bytes, soon,
+    LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, kind, put_bytes, soon,
 };
 use super::*;
 use crate::fs::{OpenAccess, OpenMode};

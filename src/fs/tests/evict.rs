@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, noise, put_bytes};
+use testkit::noise;
+
+use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, put_bytes};
 use super::*;
 use crate::fs::{OpenAccess, OpenMode};
 use crate::volume::evict::KnownFilesFn;

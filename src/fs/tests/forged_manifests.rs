@@ -2,9 +2,11 @@
 
 use std::os::unix::fs::FileExt;
 
+use testkit::noise;
+
 use super::containers::{try_passthrough, write_at};
 use super::large::{
-    LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, noise, put_bytes, soon,
+    LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, put_bytes, soon,
 };
 use super::*;
 use crate::base::id::FileId;

@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::random_ops::SplitMixRng;
+use testkit::noise;
+
 use super::*;
 use crate::model::record::git_tree;
 use crate::storage::chunk::pointer::parse_pointer;
@@ -16,16 +17,6 @@ use crate::volume::large::ContentFetcher;
 /// The large-file threshold for tests.
 pub(super) const TEST_THRESHOLD: u64 = 100_000;
 pub(super) const LEN: usize = 3 << 20;
-
-pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut rng = SplitMixRng(seed);
-    let mut out = Vec::with_capacity(len);
-    while out.len() < len {
-        out.extend((rng.below(usize::MAX) as u64).to_le_bytes());
-    }
-    out.truncate(len);
-    out
-}
 
 pub(super) fn put_bytes(f: &VolumeFs, name: &str, bytes: &[u8]) -> InodeNumber {
     let ino = match f.lookup(ROOT_INO, name.as_bytes()).unwrap() {

@@ -1,5 +1,7 @@
 //! Tests of hard links, including random operations checked against a POSIX model.
 
+use testkit::SeededRng;
+
 use super::*;
 use std::collections::BTreeSet;
 
@@ -57,13 +59,8 @@ fn history(seed: u64) {
     let (mut v, other) = (volume(&at(1), 1), volume(&at(2), 2));
     let mut f = fs(&v);
     f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
-    let mut chance = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut random = |below: usize| {
-        chance ^= chance << 13;
-        chance ^= chance >> 7;
-        chance ^= chance << 17;
-        usize::try_from(chance >> 11).unwrap() % below
-    };
+    let mut rng = SeededRng::new(seed);
+    let mut random = |bound: usize| rng.below(bound);
     let paths = ["a", "b", "c", "d/a", "d/b"];
     let mut m = HardLinkModel::default();
     let mut said: Vec<String> = vec![format!("seed {seed}")];

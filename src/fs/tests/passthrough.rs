@@ -3,8 +3,10 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 
+use testkit::SeededRng;
+
 use super::failing::BrokenPackDir;
-use super::random_ops::{SplitMixRng, env_number};
+use super::random_ops::env_number;
 use super::*;
 use crate::fs::{OpenAccess, OpenMode};
 use crate::volume::inode::InodeContent;
@@ -328,9 +330,9 @@ fn replacing_an_uncommitted_version_also_replaces_its_base() {
         let p = open(&f, walk(&f, "text"), true).unwrap();
         p.put(1, "first");
         v.flush_all().unwrap();
-        let mut rng = SplitMixRng(7);
+        let mut rng = SeededRng::new(7);
         let noise: Vec<u8> = (0..150_000)
-            .map(|_| u8::try_from(rng.below(256)).unwrap())
+            .map(|_| u8::try_from(rng.below(256_u16)).unwrap())
             .collect();
         p.file.write_all_at(&noise, 1_000).unwrap();
         let broken = BrokenPackDir::disk(&v);
@@ -491,7 +493,7 @@ fn random_passthrough_writes_to_large_file_lose_no_line() {
 }
 
 fn history(seed: u64) {
-    let mut rng = SplitMixRng(seed);
+    let mut rng = SeededRng::new(seed);
     let root = tempfile::tempdir().unwrap();
     let homes = [root.path().join("a"), root.path().join("b")];
     let mut nodes = [volume(&homes[0], 1), volume(&homes[1], 2)];
@@ -572,7 +574,7 @@ fn history(seed: u64) {
                 "crash".to_owned()
             }
             _ => {
-                std::thread::sleep(Duration::from_millis(rng.below(30) as u64));
+                std::thread::sleep(Duration::from_millis(rng.below(30)));
                 continue;
             }
         };

@@ -2,10 +2,10 @@
 
 use std::os::unix::fs::FileExt;
 
+use testkit::noise;
+
 use super::containers::{try_passthrough, write_at};
-use super::large::{
-    LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, kind, noise, put_bytes, soon,
-};
+use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, kind, put_bytes, soon};
 use super::*;
 use crate::storage::chunk::cut;
 use crate::volume::inode::InodeContent;

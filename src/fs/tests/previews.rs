@@ -1,8 +1,9 @@
 //! Tests of previews: a small change of a large file appears on a peer before its commit.
 
+use testkit::{SeededRng, noise};
+
 use super::containers::write_at;
-use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, noise, put_bytes};
-use super::random_ops::SplitMixRng;
+use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, put_bytes};
 use super::*;
 use crate::storage::chunk::patch::PATCHES_BYTES_MAX;
 use crate::volume::preview_table::FilePreview;
@@ -68,7 +69,7 @@ impl Drop for PreviewPair {
 
 #[test]
 fn a_preview_shows_the_change_and_becomes_the_committed_version() {
-    let (mut pair, mut rng) = (PreviewPair::new(), SplitMixRng(1));
+    let (mut pair, mut rng) = (PreviewPair::new(), SeededRng::new(1));
     let folder = fs(&pair.peer);
     for round in 0..4 {
         let (old_ino, old) = (walk(&folder, "big"), pair.content.clone());

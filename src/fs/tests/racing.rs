@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use super::random_ops::{SplitMixRng, describe_root, env_number, lines};
+use testkit::SeededRng;
+
+use super::random_ops::{describe_root, env_number, lines};
 use super::*;
 use crate::base::name::EntryName;
 use crate::volume::CacheInvalidator;
@@ -127,7 +129,7 @@ impl LaggingKernel {
 
 struct RacingEditor {
     k: Arc<LaggingKernel>,
-    rng: SplitMixRng,
+    rng: SeededRng,
     name: &'static str,
     count: u64,
     made: BTreeSet<String>,
@@ -147,7 +149,7 @@ impl RacingEditor {
     fn new(v: &Arc<Volume>, name: &'static str, seed: u64) -> Self {
         Self {
             k: LaggingKernel::new(v),
-            rng: SplitMixRng(seed),
+            rng: SeededRng::new(seed),
             name,
             count: 0,
             made: BTreeSet::new(),
@@ -160,8 +162,8 @@ impl RacingEditor {
     fn wait(&mut self) {
         match self.rng.below(10) {
             0..5 => {}
-            5..8 => std::thread::sleep(Duration::from_micros(self.rng.below(300) as u64)),
-            _ => std::thread::sleep(Duration::from_micros(self.rng.below(4_000) as u64)),
+            5..8 => std::thread::sleep(Duration::from_micros(self.rng.below(300))),
+            _ => std::thread::sleep(Duration::from_micros(self.rng.below(4_000))),
         }
     }
 
@@ -233,7 +235,7 @@ impl RacingEditor {
         };
         let before = self.count;
         let was = self.state(ino);
-        let late = |k: &LaggingKernel, rng: &mut SplitMixRng, held: &[InodeNumber]| {
+        let late = |k: &LaggingKernel, rng: &mut SeededRng, held: &[InodeNumber]| {
             if rng.below(3) == 0 {
                 k.catch_up(held);
             }
@@ -332,11 +334,11 @@ impl RacingEditor {
 
 /// Replicates heads until `stop` is set.
 fn replicate_until_stopped(from: &Volume, to: &Volume, stop: &AtomicBool, seed: u64) {
-    let mut rng = SplitMixRng(seed);
+    let mut rng = SeededRng::new(seed);
     while !stop.load(Ordering::Acquire) {
         from.flush_held().unwrap();
         pull(from, to);
-        std::thread::sleep(Duration::from_micros(rng.below(3_000) as u64));
+        std::thread::sleep(Duration::from_micros(rng.below(3_000)));
     }
 }
 

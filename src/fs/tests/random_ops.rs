@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use testkit::SeededRng;
+
 use super::*;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
@@ -12,17 +14,10 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::{ChildEntry, VolumeInode};
 use crate::volume::inode_table::CacheInvalidation;
 
-/// A seeded random number generator (splitmix64).
-pub(super) struct SplitMixRng(pub(super) u64);
-
-impl SplitMixRng {
-    pub(super) fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        usize::try_from((z ^ (z >> 31)) >> 1).unwrap() % n
-    }
+/// Returns a number less than `bound`. The regression seeds below replay their histories only if
+/// the lowest bit of each random number stays unused.
+fn choose(rng: &mut SeededRng, bound: usize) -> usize {
+    rng.below(2 * bound) / 2
 }
 
 /// A fake kernel's cache of the root directory.
@@ -138,7 +133,7 @@ struct RandomOpsNode {
     /// A commit came between a lookup and an operation, so the replaced content is unknown.
     blind: bool,
     /// If set, decides when to commit between calls, in place of background commits.
-    commits: Option<SplitMixRng>,
+    commits: Option<SeededRng>,
 }
 
 /// Accepts `NotFound`, because an invalidation may still be pending.
@@ -160,19 +155,19 @@ impl RandomOpsNode {
         lines(&self.k.fs.read(ino, 0, u32::MAX).unwrap())
     }
 
-    fn token(&mut self, rng: &mut SplitMixRng) -> String {
+    fn token(&mut self, rng: &mut SeededRng) -> String {
         self.count += 1;
-        let line = format!("{}-{}-{}", self.name, self.count, rng.below(10));
+        let line = format!("{}-{}-{}", self.name, self.count, choose(rng, 10));
         self.made.insert(line.clone());
         line
     }
 
-    fn changed(&mut self, rng: &mut SplitMixRng, ino: InodeNumber) -> String {
+    fn changed(&mut self, rng: &mut SeededRng, ino: InodeNumber) -> String {
         let mut all = self.read(ino);
         let seen = all.clone();
-        let at = rng.below(all.len() + 1);
+        let at = choose(rng, all.len() + 1);
         let new = self.token(rng);
-        if at < all.len() && rng.below(2) == 0 {
+        if at < all.len() && choose(rng, 2) == 0 {
             all[at] = new;
         } else {
             all.insert(at, new);
@@ -185,7 +180,7 @@ impl RandomOpsNode {
     /// Randomly commits between two calls.
     fn maybe_commit(&mut self) {
         if let Some(rng) = &mut self.commits
-            && rng.below(3) == 0
+            && choose(rng, 3) == 0
         {
             self.v.commit_now().unwrap();
         }
@@ -230,14 +225,14 @@ impl RandomOpsNode {
         }
     }
 
-    fn step(&mut self, rng: &mut SplitMixRng) -> String {
+    fn step(&mut self, rng: &mut SeededRng) -> String {
         self.maybe_commit();
         let k = self.k.clone();
         let f = &k.fs;
         let names: Vec<EntryName> = k.list().into_iter().collect();
         let name = match names.len() {
             0 => EntryName::new("f").unwrap(),
-            n => names[rng.below(n)].clone(),
+            n => names[choose(rng, n)].clone(),
         };
         let Some(ino) = k.lookup(&name) else {
             let s = f
@@ -251,7 +246,7 @@ impl RandomOpsNode {
             return format!("create {name}");
         };
         self.maybe_commit();
-        match rng.below(14) {
+        match choose(rng, 14) {
             0 | 1 => {
                 f.open(ino, true, false).unwrap();
                 let text = self.changed(rng, ino);
@@ -303,12 +298,12 @@ impl RandomOpsNode {
                 format!("open {name}")
             }
             5 | 6 if !self.held.is_empty() => {
-                let at = rng.below(self.held.len());
+                let at = choose(rng, self.held.len());
                 f.release(self.held.remove(at), true);
                 "close".to_owned()
             }
             7 | 8 if !self.held.is_empty() => {
-                let at = rng.below(self.held.len());
+                let at = choose(rng, self.held.len());
                 let ino = self.held[at];
                 let end = f.getattr(ino).unwrap().size;
                 let line = self.token(rng);
@@ -328,7 +323,7 @@ impl RandomOpsNode {
                 format!("rm {name}")
             }
             10 if name.as_bytes().len() < 60 => {
-                let to = EntryName::new(format!("g{}", rng.below(3))).unwrap();
+                let to = EntryName::new(format!("g{}", choose(rng, 3))).unwrap();
                 // Names that were hard links at lookup time may refer to different files by now.
                 let (moved, over) = (k.lookup(&name), k.lookup(&to));
                 self.expect_removal(over.filter(|o| Some(*o) != moved));
@@ -348,7 +343,7 @@ impl RandomOpsNode {
                 format!("mv {name} {to}")
             }
             11 => {
-                let other = names[rng.below(names.len())].clone();
+                let other = names[choose(rng, names.len())].clone();
                 assert_ok_or_not_found(
                     f,
                     f.exchange((ROOT_INO, name.as_bytes()), (ROOT_INO, other.as_bytes())),
@@ -357,7 +352,7 @@ impl RandomOpsNode {
                 format!("exchange {name} {other}")
             }
             12 if name.as_bytes().len() < 60 => {
-                let to = EntryName::new(format!("g{}", rng.below(3))).unwrap();
+                let to = EntryName::new(format!("g{}", choose(rng, 3))).unwrap();
                 let done = f.link(ino, ROOT_INO, to.as_bytes()).map(drop);
                 let taken = matches!(done, Err(VolumeError::Exists));
                 assert_ok_or_not_found(f, if taken { Ok(()) } else { done });
@@ -498,7 +493,7 @@ const REGRESSION_COMMIT_SEEDS: [(u64, u64); 10] = [
 fn random_operations_converge_for_any_commit_timing() {
     let commits = env_number("CELLFS_COMMITS", 1);
     run(&REGRESSION_COMMIT_SEEDS, commits, |seed| {
-        Some(SplitMixRng(seed))
+        Some(SeededRng::new(seed))
     });
 }
 
@@ -508,18 +503,18 @@ fn random_operations_on_large_files_converge() {
     ABOVE.set(20);
     run(&[], 0, |_| None);
     run(&[], env_number("CELLFS_COMMITS", 1), |seed| {
-        Some(SplitMixRng(seed))
+        Some(SeededRng::new(seed))
     });
 }
 
 /// `commits` returns a node's generator for commit timing, or `None` for background commits.
-fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<SplitMixRng>) {
+fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<SeededRng>) {
     let first = env_number("CELLFS_SEED", 0);
     let fresh = (first..first + env_number("CELLFS_HISTORIES", 4)).map(|seed| (seed, mixed));
     for (seed, mixed) in found.iter().copied().chain(fresh) {
         // Shown only if the test fails.
         eprintln!("seed {seed}");
-        let mut rng = SplitMixRng(seed);
+        let mut rng = SeededRng::new(seed);
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let mut n = 0;
         let mut sides = dirs.each_ref().map(|dir| {
@@ -544,8 +539,8 @@ fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<SplitMi
         });
         let mut story = Vec::new();
         for _ in 0..60 {
-            let side = rng.below(2);
-            let did = match rng.below(20) {
+            let side = choose(&mut rng, 2);
+            let did = match choose(&mut rng, 20) {
                 0 => {
                     sides[side].v.flush_all().unwrap();
                     "flush".to_owned()
@@ -560,7 +555,7 @@ fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<SplitMi
                     "tells".to_owned()
                 }
                 6 => {
-                    std::thread::sleep(Duration::from_millis(rng.below(5) as u64));
+                    std::thread::sleep(Duration::from_millis(choose(&mut rng, 5) as u64));
                     continue;
                 }
                 7 => {

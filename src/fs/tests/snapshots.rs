@@ -1,5 +1,7 @@
 //! Tests of history: snapshots by commit or time, restores and merge reports.
 
+use testkit::SeededRng;
+
 use super::*;
 use crate::base::clock;
 use crate::base::path::VolumePath;
@@ -204,11 +206,8 @@ fn restore_undoes_random_changes() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = several::<2>(dir.path());
     let f = fs(&a);
-    let mut seed = 7u64;
-    let mut random = |n: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 33) % n
-    };
+    let mut rng = SeededRng::new(7);
+    let mut random = |bound: u64| rng.below(bound);
     let top = f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap().ino;
     put(&f, "d/0", "first");
     let names = ["0", "1", "2", "x", "y"];
@@ -364,11 +363,8 @@ fn three_way_conflict_reports_every_author() {
 fn merged_texts_have_no_conflict_markers() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = several::<2>(dir.path());
-    let mut seed = 3u64;
-    let mut random = |n: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        usize::try_from((seed >> 33) % n).unwrap()
-    };
+    let mut rng = SeededRng::new(3);
+    let mut random = |bound: usize| rng.below(bound);
     let mut merged = 0;
     for round in 0..40 {
         let name = format!("f{round}");
@@ -378,7 +374,7 @@ fn merged_texts_have_no_conflict_markers() {
         for (n, v) in [&a, &b].into_iter().enumerate() {
             let mut lines = base.clone();
             for _ in 0..=random(2) {
-                let at = random(lines.len() as u64);
+                let at = random(lines.len());
                 match random(3) {
                     0 => drop(lines.remove(at)),
                     1 => lines.insert(at, format!("new of {n}")),

@@ -113,17 +113,10 @@ fn blocks(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use testkit::noise;
+
     use super::WriteMethod::{Overwritten, Recreated};
     use super::*;
-
-    fn noise(seed: u8, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        blake3::Hasher::new()
-            .update(&[seed])
-            .finalize_xof()
-            .fill(&mut bytes);
-        bytes
-    }
 
     #[test]
     fn text_is_compared_by_lines_and_words() {

@@ -2,6 +2,7 @@
 
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
+use testkit::SeededRng;
 
 use super::attributes::driver;
 use super::{BYTES_MAX, MergeDriver, NAMES};
@@ -306,11 +307,8 @@ proptest! {
 /// A successful merge contains every line added by either side.
 #[test]
 fn merge_keeps_every_added_line() {
-    let mut seed = 7_u64;
-    let mut below = |n: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        usize::try_from(seed >> 33).unwrap() % n
-    };
+    let mut rng = SeededRng::new(7);
+    let mut below = |bound: usize| rng.below(bound);
     let mut merged = 0;
     for round in 0..20_000 {
         let base: Vec<String> = (0..below(12)).map(|n| format!("o{n}")).collect();

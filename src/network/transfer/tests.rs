@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tempfile::TempDir;
+use testkit::noise;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -34,15 +35,6 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn volume() -> VolumeName {
     "cell".parse().unwrap()
-}
-
-/// Returns deterministic pseudo-random bytes.
-fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut out = vec![0; len];
-    let mut hash = blake3::Hasher::new();
-    hash.update(&seed.to_le_bytes());
-    hash.finalize_xof().fill(&mut out);
-    out
 }
 
 /// The chunk store and git objects of a test volume.

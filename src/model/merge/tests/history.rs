@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use testkit::SeededRng;
+
 use super::world::{MergeTestWorld, name};
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::change::RecordChange;
@@ -9,29 +11,9 @@ use crate::model::record::conflict;
 use crate::model::record::model::FileKind;
 use crate::model::record::state::RecordState;
 
-/// A portable pseudorandom generator (splitmix64).
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub(super) fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.next() % (n.max(1) as u64)).expect("small")
-    }
-
-    pub(super) fn chance(&mut self, percent: usize) -> bool {
-        self.below(100) < percent
-    }
-
-    pub(super) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        from.get(self.below(from.len())).cloned()
-    }
+/// Returns one of the choices. Draws a number even if there is none, as the regression seeds expect.
+fn pick<T: Clone>(rng: &mut SeededRng, choices: &[T]) -> Option<T> {
+    choices.get(rng.below(choices.len())).cloned()
 }
 
 /// The listing expected after a commit: path to content, with `/` for a directory.
@@ -41,7 +23,7 @@ pub(super) type TextListing = BTreeMap<String, String>;
 pub(super) struct RandomHistory {
     pub(super) world: MergeTestWorld,
     pub(super) expected: Vec<(usize, TextListing)>,
-    pub(super) rng: Rng,
+    pub(super) rng: SeededRng,
 }
 
 /// Selects the kind of generated files.
@@ -103,7 +85,7 @@ impl RandomHistory {
         let mut h = Self {
             world: MergeTestWorld::default(),
             expected: Vec::new(),
-            rng: Rng(seed),
+            rng: SeededRng::new(seed),
         };
         let nodes = 3 + h.rng.below(3);
         let steps = 6 + h.rng.below(9);
@@ -116,7 +98,7 @@ impl RandomHistory {
         for step in 0..steps {
             let node = h.rng.below(nodes);
             for other in own.clone() {
-                if h.rng.chance(35) {
+                if h.rng.percent(35) {
                     known[node].extend(h.world.ancestors[other].clone());
                 }
             }
@@ -132,7 +114,7 @@ impl RandomHistory {
         let latest = parents
             .iter()
             .map(|p| self.world.heads[*p].stamp.hlc.0 >> 16);
-        latest.max().unwrap_or(0) + 1 + self.rng.below(4) as u64
+        latest.max().unwrap_or(0) + 1 + self.rng.below(4)
     }
 
     fn step(
@@ -181,22 +163,22 @@ impl RandomHistory {
         let files: Vec<String> = paths(&tree, |s| s.kind != FileKind::Dir);
         let copies: Vec<String> = paths(&tree, |s| s.role != EntryRole::Main);
         let dirs: Vec<String> = paths(&tree, |s| s.kind == FileKind::Dir);
-        let free = |names: &[&str], rng: &mut Rng| {
+        let free = |names: &[&str], rng: &mut SeededRng| {
             let mut all = vec![String::new()];
             all.extend(dirs.iter().filter(|d| d.matches('/').count() < 3).cloned());
-            let dir = rng.pick(&all)?;
-            let path = format!("{dir}/{}", rng.pick(names)?);
+            let dir = pick(rng, &all)?;
+            let path = format!("{dir}/{}", pick(rng, names)?);
             (!tree.contains_key(&path)).then_some(path)
         };
         let w = &mut self.world;
         let rng = &mut self.rng;
         let texts = flavour.has_texts();
-        let rules = flavour == HistoryFlavour::Drivers && rng.chance(30);
+        let rules = flavour == HistoryFlavour::Drivers && rng.percent(30);
         match kind {
             "write" => {
-                let path = rng.pick(&files)?;
+                let path = pick(rng, &files)?;
                 let text = if path.ends_with(ATTRIBUTES) {
-                    rng.pick(&RULES)?.to_owned()
+                    pick(rng, &RULES)?.to_owned()
                 } else {
                     new_text(rng, &disk[&path], step, texts)
                 };
@@ -208,8 +190,8 @@ impl RandomHistory {
                 let names: &[&str] = if rules { &[ATTRIBUTES] } else { &["p", "q"] };
                 let path = free(names, rng)?;
                 let text = if rules {
-                    rng.pick(&RULES)?.to_owned()
-                } else if rng.chance(80) {
+                    pick(rng, &RULES)?.to_owned()
+                } else if rng.percent(80) {
                     format!("v{step}")
                 } else {
                     "O".into()
@@ -219,14 +201,14 @@ impl RandomHistory {
                 Some((format!("create {path}={text}"), changes, disk))
             }
             "delete" | "rmdir" => {
-                let path = rng.pick(if kind == "delete" { &files } else { &dirs })?;
+                let path = pick(rng, if kind == "delete" { &files } else { &dirs })?;
                 let changes = w.delete(state, &path);
                 disk.retain(|p, _| *p != path && !p.starts_with(&format!("{path}/")));
                 Some((format!("rm -r {path}"), changes, disk))
             }
             "copy" => {
-                let path = rng.pick(&copies)?;
-                if rng.chance(50) {
+                let path = pick(rng, &copies)?;
+                if rng.percent(50) {
                     let changes = w.delete(state, &path);
                     disk.remove(&path);
                     return Some((format!("rm copy {path}"), changes, disk));
@@ -237,8 +219,8 @@ impl RandomHistory {
                 Some((format!("edit copy {path}={text}"), changes, disk))
             }
             "rename" => {
-                let from = rng.pick(&files)?;
-                let to = free(&["p", "q"], rng).or_else(|| rng.pick(&files))?;
+                let from = pick(rng, &files)?;
+                let to = free(&["p", "q"], rng).or_else(|| pick(rng, &files))?;
                 if to == from {
                     return None;
                 }
@@ -247,7 +229,7 @@ impl RandomHistory {
                 Some((format!("mv {from} {to}"), changes, disk))
             }
             "link" if flavour == HistoryFlavour::Links => {
-                let from = rng.pick(&files)?;
+                let from = pick(rng, &files)?;
                 let to = free(&["p", "q", "r"], rng)?;
                 let changes = w.link(state, &from, &to);
                 Some((format!("ln {from} {to}"), changes, disk))
@@ -260,7 +242,7 @@ impl RandomHistory {
                 Some((format!("mkdir {path}"), changes, disk))
             }
             "mvdir" => {
-                let from = rng.pick(&dirs)?;
+                let from = pick(rng, &dirs)?;
                 let to = free(&["d", "e", "p"], rng)?;
                 if format!("{to}/").starts_with(&format!("{from}/")) {
                     return None;
@@ -281,8 +263,8 @@ impl RandomHistory {
     }
 }
 
-fn new_text(rng: &mut Rng, old: &str, step: usize, texts: bool) -> String {
-    if texts && old.contains('\n') && rng.chance(90) {
+fn new_text(rng: &mut SeededRng, old: &str, step: usize, texts: bool) -> String {
+    if texts && old.contains('\n') && rng.percent(90) {
         let mut lines: Vec<String> = old.lines().map(str::to_owned).collect();
         let at = rng.below(lines.len());
         lines[at] = format!("{step}");

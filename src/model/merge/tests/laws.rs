@@ -110,7 +110,8 @@ fn checkpoint_commit_changes_nothing() {
         for_all(30, texts, |h, sets, seed| {
             for set in sets.iter().filter(|s| s.len() > 1) {
                 let state = h.world.state(set);
-                let sealed: Vec<usize> = set.iter().copied().filter(|_| h.rng.chance(60)).collect();
+                let sealed: Vec<usize> =
+                    set.iter().copied().filter(|_| h.rng.percent(60)).collect();
                 if sealed.len() < 2 {
                     continue;
                 }
@@ -247,7 +248,7 @@ fn unrelated_change_leaves_other_entries_alone() {
         for_all(30, texts, |h, sets, seed| {
             for set in sets {
                 let before = h.world.disk(set);
-                let on: Vec<usize> = set.iter().copied().filter(|_| h.rng.chance(60)).collect();
+                let on: Vec<usize> = set.iter().copied().filter(|_| h.rng.percent(60)).collect();
                 for on in [set.clone(), on] {
                     if on.is_empty() {
                         continue;

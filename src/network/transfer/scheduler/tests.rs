@@ -17,26 +17,9 @@ const MS: u64 = 1000;
 const SECOND: u64 = 1_000_000;
 const MB: u64 = 1 << 20;
 
-/// A deterministic random number generator.
-struct SchedulerTestRng(u64);
-
-impl SchedulerTestRng {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n.max(1)
-    }
-
-    fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
-
 /// Returns `count` chunk lengths typical for random content.
 fn typical_lengths(world: &mut SchedulerSim, count: usize) -> Vec<u32> {
-    let len = |w: &mut SchedulerSim| (64 << 10) + u32::try_from(w.rng.below(512 << 10)).unwrap();
+    let len = |w: &mut SchedulerSim| (64 << 10) + w.rng.below(512 << 10);
     let mut out: Vec<u32> = (0..count).map(|_| len(world)).collect();
     if let Some(last) = out.last_mut() {
         *last = (*last).min(CHUNK_MAX) / 3;

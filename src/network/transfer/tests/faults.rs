@@ -1,5 +1,7 @@
 //! Tests with killed, lying and silent nodes, and with malformed requests.
 
+use testkit::{SeededRng, noise};
+
 use super::*;
 use crate::network::transfer::scheduler::RequestClass;
 use crate::network::transfer::scheduler::wire::{AvailabilityQuery, ChunkRequest};
@@ -13,18 +15,15 @@ async fn download_resumes_after_either_side_is_killed() {
     a.add_chunks(&bytes, &chunked_file, |_| true);
     a.add_manifest(&chunked_file);
     let head = b.add_manifest(&chunked_file);
-    let mut chance = 12_345_u64;
+    let mut rng = SeededRng::new(12_345);
     let mut came = 0;
     let (mut of_a, mut of_b) = (0, 0);
     let mut unflushed = 0;
     b.keep(head).await;
     for _ in 0..12 {
-        chance = chance
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
         // Kill after a random number of further chunks.
         let lacks = b.missing_chunks(&chunked_file);
-        let less = usize::try_from((chance >> 33) % 20).unwrap();
+        let less = rng.below(20);
         until("some more", || {
             b.missing_chunks(&chunked_file) <= lacks.saturating_sub(less)
         })
@@ -32,7 +31,7 @@ async fn download_resumes_after_either_side_is_killed() {
         if b.missing_chunks(&chunked_file) == 0 {
             break;
         }
-        if (chance >> 40).is_multiple_of(2) {
+        if rng.one_in(2) {
             of_a += 1;
             a = a.kill_and_start().await;
         } else {

@@ -1,5 +1,7 @@
 //! Tests with files that claim the SHA-256 of a different file.
 
+use testkit::noise;
+
 use super::*;
 
 /// Returns a manifest for `bytes` that claims the SHA-256 of `of`.

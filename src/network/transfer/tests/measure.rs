@@ -1,5 +1,7 @@
 //! Manual benchmarks of transfers over loopback.
 
+use testkit::noise;
+
 use super::*;
 use crate::network::transfer::delta_bases::DeltaBases;
 use crate::network::transfer::entry::read_head;

@@ -1,5 +1,7 @@
 //! Read-ahead tests.
 
+use testkit::noise;
+
 use super::*;
 
 /// Waits until the read-ahead has finished.

@@ -1,5 +1,7 @@
 //! Tests for the traffic caused by small changes to a large file.
 
+use testkit::noise;
+
 use super::*;
 
 const LEN: usize = 16 << 20;

@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use testkit::noise;
+
 use super::*;
 
 /// Returns the disk usage of a directory.

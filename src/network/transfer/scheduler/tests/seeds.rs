@@ -1,6 +1,8 @@
 //! Simulations with random temporary faults. Every download must complete while an honest holder
 //! remains.
 
+use testkit::SeededRng;
+
 use super::world::UploadBehavior;
 use super::*;
 use crate::network::transfer::scheduler::chunk_set::ChunkSet;
@@ -11,12 +13,12 @@ fn env_number(name: &str) -> Option<u64> {
 
 /// Builds the simulation for a seed.
 fn world_of(seed: u64) -> SchedulerSim {
-    let mut c = SchedulerTestRng(seed);
-    let latency = [MS / 5, 2 * MS, 15 * MS, 80 * MS][usize::try_from(c.below(4)).unwrap()];
+    let mut c = SeededRng::new(seed);
+    let latency = [MS / 5, 2 * MS, 15 * MS, 80 * MS][c.below(4)];
     let mut w = SchedulerSim::new(seed ^ 0x5eed, latency);
     w.watch = std::env::var_os("CELLFS_SWARM_WATCH").is_some();
     for _ in 0..=c.below(4) {
-        let count = 1 + usize::try_from(c.below(150)).unwrap();
+        let count = 1 + c.below(150);
         let mut lens = typical_lengths(&mut w, count);
         if c.one_in(4) {
             lens = vec![CHUNK_MAX; count / 4 + 1];
@@ -24,8 +26,7 @@ fn world_of(seed: u64) -> SchedulerSim {
         w.file(lens);
     }
     let files: Vec<u64> = w.files.keys().copied().collect();
-    let speed =
-        |c: &mut SchedulerTestRng| [500, 3_000, 25_000][usize::try_from(c.below(3)).unwrap()];
+    let speed = |c: &mut SeededRng| [500, 3_000, 25_000][c.below(3)];
     // The first node has every file and never crashes.
     let rate = speed(&mut c);
     let n = w.node(rate, rate * 4);
@@ -66,9 +67,9 @@ fn world_of(seed: u64) -> SchedulerSim {
     w
 }
 
-fn plan_faults(w: &mut SchedulerSim, c: &mut SchedulerTestRng) {
+fn plan_faults(w: &mut SchedulerSim, c: &mut SeededRng) {
     let count = w.nodes.len() as u64;
-    let any = |c: &mut SchedulerTestRng| usize::try_from(c.below(count)).unwrap();
+    let any = |c: &mut SeededRng| usize::try_from(c.below(count)).unwrap();
     for _ in 0..c.below(30) {
         let at = c.below(20 * SECOND);
         let back = at + c.below(5 * SECOND);

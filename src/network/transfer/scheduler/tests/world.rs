@@ -8,7 +8,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use super::SchedulerTestRng;
+use testkit::SeededRng;
+
 use crate::base::id::NodeId;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::network::transfer::scheduler::upload_queue::UploadTicket;
@@ -134,7 +135,7 @@ pub(super) struct SchedulerSim {
     pub(super) files: BTreeMap<DownloadId, Arc<[u32]>>,
     /// One-way latency in microseconds.
     pub(super) latency: u64,
-    pub(super) rng: SchedulerTestRng,
+    pub(super) rng: SeededRng,
     conns: BTreeMap<(usize, usize), (u32, bool)>,
     events: BinaryHeap<Reverse<SchedulerSimEvent>>,
     order: u64,
@@ -160,7 +161,7 @@ impl SchedulerSim {
             nodes: Vec::new(),
             files: BTreeMap::new(),
             latency,
-            rng: SchedulerTestRng(seed),
+            rng: SeededRng::new(seed),
             conns: BTreeMap::new(),
             events: BinaryHeap::new(),
             order: 0,
