@@ -1,6 +1,13 @@
-//! Everything between nodes: membership and connections ([`peers`]), the spreading of commits
-//! ([`replicator`]), and the [`transfer`] of large files.
+//! Everything between nodes: membership and connections ([`peers`]), typed [`request`]s, the two ways to
+//! replicate a collection ([`replicated_set`], [`feed`]), the spreading of commits ([`replicator`]), and
+//! the [`transfer`] of large files.
 
+pub mod feed;
+mod frame;
 pub mod peers;
+pub(crate) mod replicated_set;
 pub mod replicator;
+pub mod request;
+#[cfg(test)]
+pub(crate) mod test_kit;
 pub mod transfer;

@@ -9,9 +9,9 @@
 //! repair membership, state and announcements. Authorization never depends on a clock, except for
 //! ticket expiry.
 //!
-//! Tasks, on the caller's tokio runtime: the acceptor, a dialler per member, five tasks per
-//! connection, chitchat and an observer, the router's timer, housekeeping, and the log writer. The
-//! tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is dropped.
+//! Tasks, on the caller's tokio runtime: the jobs that [`PeerNetwork::start`] names, a dialler per member,
+//! and five tasks per connection. The tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is
+//! dropped.
 
 mod admit;
 mod announce;
@@ -46,6 +46,7 @@ mod pending;
 mod proxy;
 mod routing;
 mod session;
+mod set_sync;
 mod silence;
 mod statement;
 mod streams;
@@ -85,6 +86,7 @@ use crate::base::clock;
 use crate::base::compression::CompressionEffort;
 use crate::base::id::NodeId;
 use crate::base::rate_limits::RateLimits;
+use crate::network::replicated_set::SetReplica;
 
 pub use self::cell::CellMembership;
 pub use self::config::PeerConfig;
@@ -135,10 +137,8 @@ impl PeerNetwork {
         let transport = QuicTransport::bind(&config.key, config.listen).await?;
         let (events, from) = PeerEventSender::new();
         let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
-        core.gossip.set_known_nodes(
-            core.with_log(|r| r.statuses().keys().copied().collect::<Vec<_>>())
-                .into_iter(),
-        );
+        let known: Vec<_> = core.with_log(|r| r.statuses().keys().copied().collect());
+        core.gossip.set_known_nodes(known.into_iter());
         // Tickets that the first release issued have no verifier yet.
         let unused = core
             .invites
@@ -147,13 +147,18 @@ impl PeerNetwork {
             .unused_terms(core.me, clock::now_ms() / 1000);
         verifier_sync::add_own(&core, unused).await;
         members::publish(&core);
-        core.spawn(Arc::clone(&core).save_on_change());
-        core.spawn(dial::accept(Arc::clone(&core)));
-        core.spawn(dial::keep_dialling(Arc::clone(&core)));
-        core.spawn(gossip_tasks::supervise(Arc::clone(&core)));
-        core.spawn(gossip_tasks::observe(Arc::clone(&core)));
-        core.spawn(large_cell::run_timer(Arc::clone(&core)));
-        core.spawn(members::run_housekeeping(Arc::clone(&core)));
+        let diallers = Arc::default();
+        core.spawn_job("peer-dial", move |core| {
+            dial::keep_dialling(core, Arc::clone(&diallers))
+        });
+        core.spawn_job("peer-accept", dial::accept);
+        core.spawn_job("peer-housekeeping", members::run_housekeeping);
+        core.spawn_job("gossip", gossip_tasks::run_chitchat);
+        core.spawn_job("gossip-rounds", gossip_tasks::observe);
+        core.spawn_job("announcements", large_cell::run_timer);
+        core.spawn_job("membership-save", PeerContext::save_on_change);
+        core.spawn_job("membership-sync", set_sync::replicate_log);
+        core.spawn_job("verifier-sync", verifier_sync::replicate);
         Ok((Arc::new(Self { core }), from))
     }
 
@@ -224,22 +229,36 @@ impl PeerNetwork {
             .map_err(|_| PeersError::NotConnected(peer))
     }
 
-    /// Like [`Self::request`], for large responses. Uses a bulk connection if the member is nearby
-    /// and reachable over TCP. A non-urgent request waits for a free bulk connection.
-    ///
-    /// # Errors
-    /// See [`Self::request`].
-    pub async fn request_bulk(
+    /// Opens a stream to a member's [`PeerRequestHandler`], if the member is connected.
+    pub(super) async fn open_stream(&self, peer: NodeId) -> Option<(SendStream, RecvStream)> {
+        let link = self.core.link(peer)?;
+        link.open_request(LinkRequestKind::Application).await.ok()
+    }
+
+    /// Like [`Self::open_stream`], but on a bulk connection if there is one.
+    pub(super) async fn open_bulk_stream(
         &self,
         peer: NodeId,
         is_urgent: bool,
-    ) -> Result<(SendStream, RecvStream), PeersError> {
-        if let Some(link) = self.core.link(peer)
-            && let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await
-        {
-            return Ok(link.throttled((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk))));
-        }
-        self.request(peer).await
+    ) -> Option<(SendStream, RecvStream)> {
+        let link = self.core.link(peer)?;
+        let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await else {
+            return self.open_stream(peer).await;
+        };
+        Some(link.throttled((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk))))
+    }
+
+    /// Keeps the members' copies of a set in step with this node's, until the network shuts down.
+    pub(crate) async fn replicate_set(&self, replica: &impl SetReplica) {
+        set_sync::replicate(&self.core, replica).await;
+    }
+
+    /// Returns the value of a key for each connected member that may write and gossips the key.
+    #[must_use]
+    pub fn values_of_connected_writers(&self, key: &str) -> Vec<(NodeId, String)> {
+        let connected = self.connected().into_iter().map(|(node, _)| node);
+        let writers = connected.filter(|node| self.may_write(*node));
+        (writers.filter_map(|node| Some((node, self.state_value(node, key)?)))).collect()
     }
 
     /// Returns whether a connected member can compress and resume transfers. Release 0.1.0 cannot.
@@ -472,7 +491,7 @@ impl PeerNetwork {
         drop(invites);
         verifier_sync::add_own(&self.core, terms).await;
         // This node may be switched off as soon as the ticket is printed.
-        verifier_sync::send_to_all(self.core.clone()).await;
+        verifier_sync::offer_to_all(self.core.clone()).await;
         Ok(self.ticket(token, expires_s, addrs))
     }
 
@@ -507,7 +526,7 @@ impl PeerNetwork {
                 let terms = invites.terms(&token.public(), self.core.me);
                 verifier_sync::add_own(&self.core, terms).await;
                 self.core
-                    .spawn(verifier_sync::send_to_all(self.core.clone()));
+                    .spawn(verifier_sync::offer_to_all(self.core.clone()));
                 (token, expires_s)
             }
         };
@@ -547,7 +566,7 @@ impl PeerNetwork {
         ];
         // Members that are down now may be up when the ticket is used.
         let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
-        core.with_log(|r| others.extend(r.statuses().keys().filter(|n| r.is_member(**n))));
+        core.with_log(|r| others.extend(r.members()));
         // A read-only member cannot redeem a ticket while the issuer is down.
         others.sort_by_cached_key(|node| !core.may_write(*node));
         for node in others {

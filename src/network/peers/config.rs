@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
+use crate::base::jobs::Jobs;
 use crate::base::rate_limits::RateLimits;
 use crate::base::timeouts;
 use crate::gossip::router::FLOOD_MEMBERS_MAX;
@@ -39,6 +40,8 @@ pub struct PeerConfig {
     pub small_cell_members_max: usize,
     /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
+    /// Supervises the tasks that live as long as the network.
+    pub jobs: Jobs,
 }
 
 impl PeerConfig {
@@ -57,6 +60,7 @@ impl PeerConfig {
             join_dial_timeout: timeouts::DIAL,
             advertise: Vec::new(),
             refuses_first_release: Arc::default(),
+            jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
             small_cell_members_max: FLOOD_MEMBERS_MAX,
         }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::task::{AbortHandle, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,15 +30,16 @@ use super::large_cell::LargeCellState;
 use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
-use super::statement::{SignedStatement, StatementId};
+use super::statement::SignedStatement;
 use super::throttle::NodeThrottle;
 use super::ticket::ADDRS_MAX;
 use super::transport::{CloseReason, QuicTransport};
 use super::verifier::VerifierSet;
-use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::{clock, jobs};
 use crate::gossip::transport::tls::TlsIdentity;
+use crate::network::replicated_set::ReplicatedSet;
 
 /// Clock skew above this many seconds is reported.
 const SKEW_REPORT_S: i64 = 300;
@@ -133,14 +133,29 @@ impl PeerContext {
 
     // Tasks.
 
-    /// Spawns a task tracked by [`PeerContext::shutdown`].
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        self.start(task).abort_handle()
+    /// Spawns a task that [`Self::shutdown`] waits for.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.track(task));
     }
 
-    fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    /// Like [`Self::spawn`], for a task that lives as long as the network and restarts after a panic.
+    pub(crate) fn spawn_job<F: Future<Output = ()> + Send + 'static>(
+        self: &Arc<Self>,
+        name: &str,
+        run: impl Fn(Arc<Self>) -> F + Send + 'static,
+    ) {
+        let core = Arc::clone(self);
+        let start = move || core.track(run(Arc::clone(&core)));
+        self.config.jobs.spawn(name, start);
+    }
+
+    /// Makes [`Self::shutdown`] wait for a task, and end it if necessary.
+    pub(super) fn track<F: Future<Output = ()>>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + use<F> {
         let stop = self.stop.clone();
-        self.tasks.spawn(async move {
+        self.tasks.track_future(async move {
             tokio::select! {
                 () = task => {}
                 // The grace period lets links close cleanly. Remaining tasks are then dropped.
@@ -307,35 +322,26 @@ impl PeerContext {
                 () = self.stopped() => return,
             }
             tokio::time::sleep(SAVE_DELAY).await;
-            if let Err(error) = self.save().await {
-                tracing::error!(%error, "could not store the membership");
-            }
+            jobs::try_round("could not store the membership", self.save()).await;
         }
     }
 
-    /// Asks a peer for the statements missing locally.
-    pub(crate) fn request_log(&self, link: &PeerLink, ask: bool) {
-        let ids = self.with_log(|r| r.statements().map(|(id, _)| id_prefix(id)).collect());
+    /// Sends a peer the ids of the log, so that the peer sends the other statements. With `ask`, a peer
+    /// that lacks statements does the same in return.
+    pub(crate) fn list_statements(&self, link: &PeerLink, ask: bool) {
+        let ids = self.with_log(ReplicatedSet::ids);
         link.send_control(LinkControlFrame::Have { ids, ask });
     }
 
-    /// Answers [`Self::request_log`].
-    pub(crate) fn answer_have(&self, link: &PeerLink, theirs: &[[u8; 16]], ask: bool) {
-        let theirs: HashSet<_> = theirs.iter().collect();
-        let (missing, common, all) = self.with_log(|r| {
-            let missing: Vec<_> = r
-                .statements()
-                .filter(|(id, _)| !theirs.contains(&id_prefix(id)))
-                .map(|(_, s)| s.clone())
-                .collect();
-            let all = r.statements().count();
-            let common = all - missing.len();
-            (missing, common, all)
-        });
-        tracing::debug!(peer = ?link.node, lacks = missing.len(), has = all, "compared logs");
+    /// Answers [`Self::list_statements`].
+    pub(crate) fn answer_listing(&self, link: &PeerLink, ids: Vec<[u8; 16]>, ask: bool) {
+        let ids = HashSet::from_iter(ids);
+        let (missing, has) = self.with_log(|log| (log.missing_from(&ids), log.items().count()));
+        tracing::debug!(peer = ?link.node, lacks = missing.len(), has, "compared logs");
+        let peer_has_more = ids.len() > has - missing.len();
         link.send_statements(missing);
-        if ask && theirs.len() > common {
-            self.request_log(link, false);
+        if ask && peer_has_more {
+            self.list_statements(link, false);
         }
     }
 
@@ -415,7 +421,7 @@ impl PeerContext {
             link.conn.refuse(&PeerRefusal::Forgotten);
         }
         if hello.digest != self.with_log(MembershipLog::digest) {
-            self.request_log(link, true);
+            self.list_statements(link, true);
         }
         self.notify_changed();
         true
@@ -553,8 +559,4 @@ impl PeerContext {
             self.notify_changed();
         }
     }
-}
-
-fn id_prefix(id: &StatementId) -> [u8; 16] {
-    id.first_chunk().copied().unwrap_or_default()
 }

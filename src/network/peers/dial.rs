@@ -6,12 +6,13 @@
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::{self, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
@@ -27,8 +28,7 @@ use super::transport::{
 };
 use super::{admit, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
-use crate::base::sync::lock;
-use crate::base::timeouts;
+use crate::base::{jobs, timeouts};
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
@@ -80,8 +80,8 @@ pub(crate) async fn accept(core: Arc<PeerContext>) {
             _place: place,
             _slot: slot,
         };
-        let task_core = Arc::clone(&core);
-        core.spawn(async move { handle_incoming(task_core, incoming, slot).await });
+        core.spawn(handle_incoming(Arc::clone(&core), incoming, slot));
+        jobs::note_run();
     }
 }
 
@@ -102,7 +102,7 @@ async fn handle_incoming(
     match core.handshake(&conn, false).await {
         Ok(handshake) => {
             drop(slot);
-            let _ = run_link(core, conn, handshake).await;
+            run_link(core, conn, handshake).await;
         }
         // Log routine refusals only at debug level, so arbitrary clients cannot flood the log.
         Err(HandshakeError::Refusing(reason))
@@ -117,18 +117,16 @@ async fn handle_incoming(
     }
 }
 
-/// Runs an authenticated connection as a link until closed. Returns false if an existing link takes
-/// precedence.
+/// Runs an authenticated connection as a link until closed, unless an existing link takes precedence.
 async fn run_link(
     core: Arc<PeerContext>,
     conn: QuicConnection,
     handshake: hello::CompletedHandshake,
-) -> bool {
+) {
     let hello = handshake.hello.clone();
     let (link, queues, control) = PeerLink::new(conn, handshake, core.throttle.clone());
     if !core.register_link(&link, &hello) {
-        link.conn.close(CloseReason::Duplicate);
-        return false;
+        return link.conn.close(CloseReason::Duplicate);
     }
     gossip_tasks::greet(&core, &link);
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
@@ -137,7 +135,6 @@ async fn run_link(
     if let ConnectionEnd::Refused(reason) = ended {
         core.note_refusal(link.node, reason);
     }
-    true
 }
 
 /// Dials a member once at addresses that the user gave, independently of its dialler.
@@ -157,10 +154,7 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
         Ok(handshake) => {
             // The new connection can lose against a dead link; the dialler then needs the address.
             core.record_addrs(to.node, conn.addr(), &handshake.hello.addrs);
-            let task_core = Arc::clone(core);
-            core.spawn(async move {
-                run_link(task_core, conn, handshake).await;
-            });
+            core.spawn(run_link(Arc::clone(core), conn, handshake));
             Ok(())
         }
         Err(HandshakeError::Duplicate) => Ok(()),
@@ -170,37 +164,59 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
     }
 }
 
-/// Keeps one dialler per member.
-pub(crate) async fn keep_dialling(core: Arc<PeerContext>) {
-    let slots = Arc::new([(); 2].map(|()| Semaphore::new(DIALS_AT_ONCE)));
-    let dialled: Arc<Mutex<HashSet<NodeId>>> = Arc::default();
-    let mut changes = core.changes.subscribe();
-    loop {
-        let members: Vec<NodeId> = core.with_log(|r| {
-            let all = r.statuses().keys().copied();
-            all.filter(|n| *n != core.me && r.is_member(*n)).collect()
-        });
-        for node in members {
-            if !lock(&dialled).insert(node) {
-                continue;
-            }
-            let (task_core, slots) = (Arc::clone(&core), Arc::clone(&slots));
-            let dialled = Arc::clone(&dialled);
-            core.spawn(async move {
-                dialler(&task_core, node, slots).await;
-                lock(&dialled).remove(&node);
-                // The node may have rejoined meanwhile.
-                task_core.notify_changed();
-            });
-        }
-        tokio::select! {
-            changed = changes.changed() => if changed.is_err() { return },
-            () = core.stopped() => return,
+/// The running diallers. They outlive a restart of [`keep_dialling`], because each also runs the link
+/// that it has made.
+pub(crate) struct MemberDiallers {
+    tasks: JoinSet<()>,
+    by_member: HashMap<NodeId, task::Id>,
+    /// The places for short and for slow dials.
+    slots: Arc<[Semaphore; 2]>,
+}
+
+impl Default for MemberDiallers {
+    fn default() -> Self {
+        Self {
+            tasks: JoinSet::new(),
+            by_member: HashMap::new(),
+            slots: Arc::new([(); 2].map(|()| Semaphore::new(DIALS_AT_ONCE))),
         }
     }
 }
 
-async fn dialler(core: &Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]>) {
+/// Keeps one dialler per member. The panic of a dialler becomes the job's.
+pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<MemberDiallers>>) {
+    let MemberDiallers {
+        tasks,
+        by_member,
+        slots,
+    } = &mut *diallers.lock().await;
+    let mut changes = core.changes.subscribe();
+    loop {
+        let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
+        for node in members.into_iter().filter(|node| *node != core.me) {
+            by_member.entry(node).or_insert_with(|| {
+                let run = dialler(Arc::clone(&core), node, Arc::clone(slots));
+                tasks.spawn(core.track(run)).id()
+            });
+        }
+        jobs::note_run();
+        tokio::select! {
+            _ = changes.changed() => {}
+            Some(ended) = tasks.join_next_with_id() => {
+                let id = ended.as_ref().map_or_else(task::JoinError::id, |it| it.0);
+                by_member.retain(|_, task| *task != id);
+                if let Some(panic) = ended.err().and_then(|it| it.try_into_panic().ok()) {
+                    std::panic::resume_unwind(panic);
+                }
+            }
+            // The diallers close their links by themselves.
+            () = core.stopped() => return tasks.detach_all(),
+        }
+    }
+}
+
+async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]>) {
+    let core = &core;
     if core.me > node {
         sleep(TIE_BREAK_DELAY).await;
     }
@@ -304,7 +320,7 @@ async fn handle_outgoing(
     match core.handshake(&conn, true).await {
         Ok(handshake) => {
             *refused = None;
-            let _ = run_link(Arc::clone(core), conn, handshake).await;
+            run_link(Arc::clone(core), conn, handshake).await;
         }
         // Report a repeated refusal only once.
         Err(HandshakeError::Refused(reason))

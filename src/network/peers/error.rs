@@ -204,9 +204,6 @@ pub enum PeersError {
         /// The cause.
         why: String,
     },
-    /// The gossip layer did not start.
-    #[error("could not start gossip: {0}")]
-    Gossip(String),
     /// The node is shutting down.
     #[error("this node is shutting down")]
     Stopping,

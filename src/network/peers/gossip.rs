@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use chitchat::{ChitchatHandle, ChitchatMessage};
@@ -82,6 +82,8 @@ pub(crate) struct GossipState {
     pub(super) directory: Mutex<HashMap<SocketAddr, NodeId>>,
     pub(super) inbox: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
     pub(super) handle: Mutex<Option<Arc<ChitchatHandle>>>,
+    /// How often chitchat has been started.
+    pub(super) starts: AtomicU64,
     /// Wakes the observer after a local or remote change.
     pub(super) wake: Arc<Notify>,
     /// Set when a peer may have more changes than its last message could carry.

@@ -19,10 +19,9 @@ use chitchat::{
 };
 use data_encoding::BASE64URL_NOPAD;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 
 use super::core::PeerContext;
-use super::error::PeersError;
 use super::events::PeerEvent;
 use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, synthetic_addr};
 use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
@@ -30,6 +29,7 @@ use super::key::random_below;
 use super::large_cell;
 use super::link::PeerLink;
 use crate::base::id::NodeId;
+use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::gossip::state::VersionedState;
 
@@ -41,8 +41,6 @@ const INBOX_MAX: usize = 1024;
 const GRACE: Duration = Duration::from_secs(15 * 60);
 /// A longer delta may have reached the limit of a message, and left changes for another round.
 const PARTIAL_DELTA_BYTES: usize = 8 << 10;
-/// Delay before restarting a dead gossip loop.
-const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns a node's name for chitchat. Kept short, because every message's digest lists every name.
 fn short_name(node: NodeId) -> String {
@@ -134,35 +132,26 @@ impl Socket for GossipSocket {
     }
 }
 
-/// Runs chitchat, restarting the loop after a failure.
-pub(crate) async fn supervise(core: Arc<PeerContext>) {
-    let mut generation = core.generation;
-    while !core.is_stopped() {
-        match start(&core, generation).await {
-            Ok(handle) => {
-                let handle = Arc::new(handle);
-                *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
-                start_rounds_with(&core, &core.links());
-                core.gossip.wake.notify_one();
-                tokio::select! {
-                    end = handle.termination_watcher() => {
-                        tracing::error!(?end, "gossip stopped and is started again");
-                    }
-                    () = core.stopped() => handle.abort(),
-                }
-                *lock(&core.gossip.handle) = None;
-            }
-            Err(error) => tracing::error!(%error, "gossip did not start"),
-        }
-        generation += 1;
-        tokio::select! {
-            () = sleep(RESTART_PAUSE) => {}
-            () = core.stopped() => return,
-        }
-    }
+/// Runs chitchat until shutdown.
+pub(crate) async fn run_chitchat(core: Arc<PeerContext>) {
+    // A new loop counts its versions from zero, so peers must see it as a new incarnation.
+    let generation = core.generation + core.gossip.starts.fetch_add(1, Ordering::Relaxed);
+    let handle = Arc::new(start(&core, generation).await);
+    *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
+    start_rounds_with(&core, &core.links());
+    core.gossip.wake.notify_one();
+    jobs::note_run();
+    let end = tokio::select! {
+        end = handle.termination_watcher() => Some(end),
+        () = core.stopped() => None,
+    };
+    handle.abort();
+    *lock(&core.gossip.handle) = None;
+    // chitchat's task ends only by a panic. Passing that on makes the supervisor report and restart it.
+    assert!(core.is_stopped(), "chitchat has ended: {end:?}");
 }
 
-async fn start(core: &Arc<PeerContext>, generation: u64) -> Result<ChitchatHandle, PeersError> {
+async fn start(core: &Arc<PeerContext>, generation: u64) -> ChitchatHandle {
     let addr = synthetic_addr(core.me);
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(short_name(core.me), generation, addr),
@@ -185,7 +174,7 @@ async fn start(core: &Arc<PeerContext>, generation: u64) -> Result<ChitchatHandl
     let own: Vec<_> = lock(&core.gossip.own).clone().into_iter().collect();
     spawn_chitchat(config, own, &ChitchatTransport(Arc::downgrade(core)))
         .await
-        .map_err(|e| PeersError::Gossip(e.to_string()))
+        .expect("only the transport could fail, and it opens no socket")
 }
 
 /// Feeds the local state to chitchat and emits events for remote changes.
@@ -217,12 +206,7 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         if pushed {
             start_rounds(&core, PUSH_PEERS);
         }
-        let members = core.with_log(|log| {
-            log.statuses()
-                .keys()
-                .filter(|it| log.is_member(**it))
-                .count()
-        });
+        let members = core.with_log(|log| log.members().count());
         pace.note_links(
             core.links().len(),
             members.saturating_sub(1),
@@ -236,6 +220,7 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         }
         emit_changes(&core, changed);
         emit_liveness_changes(&core, alive);
+        jobs::note_run();
     }
 }
 

@@ -19,6 +19,7 @@ use super::link::PeerLink;
 use super::routing::{AnnouncementRouting, LinkedMember, key_of};
 use super::wire;
 use crate::base::id::NodeId;
+use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::gossip::router::{BroadcastId, LinkStatus, RouterMessage};
 use crate::gossip::table::{
@@ -75,10 +76,7 @@ impl LargeCellState {
 }
 
 fn is_large(core: &PeerContext) -> bool {
-    core.with_log(|log| {
-        let members = log.statuses().keys().filter(|node| log.is_member(**node));
-        members.count() > core.config.small_cell_members_max
-    })
+    core.with_log(|log| log.members().count() > core.config.small_cell_members_max)
 }
 
 /// Returns whether this node starts its gossip rounds with partial digests.
@@ -143,6 +141,7 @@ pub(super) async fn run_timer(core: Arc<PeerContext>) {
             route(&core, None, AnnouncementRouting::tick);
         }
         let deadline = lock(&state.routing).deadline();
+        jobs::note_run();
         let due = state.started + deadline.unwrap_or_default();
         tokio::select! {
             () = sleep_until(due), if deadline.is_some() => {}

@@ -6,7 +6,7 @@
 //! peers. Later rounds repair state, membership and announcements.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,8 @@ pub(super) enum LinkMessageKind {
 #[derive(Debug)]
 pub(crate) struct PeerLink {
     pub(crate) node: NodeId,
+    /// Differs from that of every other link of this process.
+    pub(crate) serial: u64,
     pub(crate) conn: QuicConnection,
     pub(crate) boot: u64,
     pub(crate) skew_ms: i64,
@@ -103,6 +105,7 @@ impl PeerLink {
         handshake: CompletedHandshake,
         node: Arc<NodeThrottle>,
     ) -> (Arc<Self>, LinkQueues, (SendStream, RecvStream)) {
+        static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
         let (control, control_from) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (gossip, gossip_from) = mpsc::channel(GOSSIP_QUEUE_MAX);
         let (announce, announce_from) = mpsc::channel(ANNOUNCE_QUEUE_MAX);
@@ -112,6 +115,7 @@ impl PeerLink {
         let link = Self {
             throttle: LinkThrottle { node, locality },
             node: conn.node(),
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             conn,
             boot: handshake.hello.boot,
             skew_ms: handshake.skew_ms,

@@ -2,26 +2,23 @@
 //!
 //! The list combines the membership log, liveness from links and gossip, and the pending lists of
 //! every node. No decision depends on the list. Every few seconds, a task republishes the local
-//! addresses and log digest, and syncs with connected peers whose log differs.
+//! addresses, and drops expired verifiers, stale joiners and idle bulk connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use tokio::time::sleep;
 
 use super::admit::{all_pending, prune_pending};
 use super::bulk_connections::IDLE_MAX;
 use super::core::PeerContext;
-use super::gossip::{KEY_ADDRS, KEY_LOG, KEY_NAME, KEY_VERIFIERS};
-use super::gossip_pace::PUSH_PEERS;
-use super::key::random_below;
+use super::gossip::{KEY_ADDRS, KEY_NAME};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::statement::NODE_NAME_BYTES_MAX;
 use super::verifier_sync;
 use crate::base::id::NodeId;
-use crate::base::sync::lock;
+use crate::base::jobs;
 
 /// Housekeeping waits this much longer while links, members and tickets do not change.
 const IDLE_PAUSE: Duration = Duration::from_secs(8);
@@ -161,24 +158,17 @@ fn member_info(
     }
 }
 
-/// Gossips the local addresses and the log digest.
+/// Gossips the local addresses, and the name if the certificate has only its beginning.
 pub(crate) fn publish(core: &PeerContext) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
-    core.gossip.set_own(KEY_LOG, Some(digest(core)));
-    let verifiers = lock(&core.verifiers).digest();
-    core.gossip.set_own(KEY_VERIFIERS, Some(verifiers));
     if core.config.name.len() > NODE_NAME_BYTES_MAX {
         core.gossip
             .set_own(KEY_NAME, Some(core.config.name.clone()));
     }
 }
 
-fn digest(core: &PeerContext) -> String {
-    HEXLOWER.encode(&core.with_log(MembershipLog::digest))
-}
-
-/// Periodically republishes state and syncs logs, to recover from lost messages.
+/// Does the periodic work of the module, until shutdown.
 pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
     let mut changes = core.changes.subscribe();
     loop {
@@ -194,30 +184,9 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
         verifier_sync::merge(&core, Vec::new()).await;
         publish(&core);
         prune_pending(&core);
-        let ours = digest(&core);
-        let verifiers = lock(&core.verifiers).digest();
-        let mut differing = Vec::new();
         for link in core.links() {
             link.bulk.close_idle(IDLE_MAX);
-            let theirs = core.gossip.value(link.node, KEY_LOG);
-            if theirs.is_some_and(|t| t != ours) {
-                core.request_log(&link, true);
-            }
-            if core
-                .gossip
-                .value(link.node, KEY_VERIFIERS)
-                .is_some_and(|theirs| theirs != verifiers)
-            {
-                differing.push(link);
-            }
         }
-        // After a new ticket all digests differ briefly, although the issuer has told every peer.
-        for _ in 0..differing.len().min(PUSH_PEERS) {
-            let index = usize::try_from(random_below(differing.len() as u64)).unwrap_or(0);
-            core.spawn(verifier_sync::send_to(
-                core.clone(),
-                differing.swap_remove(index),
-            ));
-        }
+        jobs::note_run();
     }
 }

@@ -19,6 +19,7 @@ use super::statement::{
 };
 use super::verifier::allowed_uses;
 use crate::base::id::NodeId;
+use crate::network::replicated_set::ReplicatedSet;
 
 /// Maximum number of statements in a log.
 pub(crate) const STATEMENTS_MAX: usize = 65_536;
@@ -91,6 +92,12 @@ impl MembershipLog {
     /// Whether the node is a member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
         matches!(self.status(node), Some(MemberStatus::Member { .. }))
+    }
+
+    /// Iterates over the current members.
+    pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
+        let known = self.statuses.keys().copied();
+        known.filter(|node| self.is_member(*node))
     }
 
     /// Whether the node is a member that holds only read-only certificates.
@@ -378,6 +385,20 @@ impl MembershipLog {
             hasher.update(id);
         }
         self.digest = *hasher.finalize().as_bytes();
+    }
+}
+
+impl ReplicatedSet for MembershipLog {
+    type Id = [u8; 16];
+    type Item = SignedStatement;
+
+    fn items(&self) -> impl Iterator<Item = (Self::Id, &SignedStatement)> {
+        let shorten = |id: &StatementId| id.first_chunk().copied().unwrap_or_default();
+        self.statements().map(move |(id, item)| (shorten(id), item))
+    }
+
+    fn gossiped_digest(&self) -> String {
+        data_encoding::HEXLOWER.encode(&self.digest)
     }
 }
 

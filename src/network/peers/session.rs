@@ -1,13 +1,15 @@
 //! Runs a link: sends its queues and dispatches the messages and requests that arrive.
 //!
 //! Tasks per link: one writer and one reader of control frames, one writer of messages, one
-//! acceptor of messages and one of requests; all end with the connection.
+//! acceptor of messages and one of requests; all end with the connection. A panic in one of them
+//! ends the connection too, so that a dialler makes a sound link.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
 
 use super::core::PeerContext;
 use super::flood::ANNOUNCE_BYTES_MAX;
@@ -19,6 +21,7 @@ use super::wire::{read_frame, write_frame};
 use super::{gossip_tasks, large_cell, proxy, verifier_sync};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
+use crate::network::frame;
 
 /// Maximum number of messages read concurrently per peer.
 const MESSAGES_AT_ONCE: usize = 16;
@@ -35,39 +38,36 @@ pub(crate) async fn run(
     control: (SendStream, RecvStream),
 ) -> ConnectionEnd {
     let (control_send, control_recv) = control;
-    let tasks = [
-        core.spawn(verifier_sync::send_to(Arc::clone(&core), Arc::clone(&link))),
-        core.spawn(write_control(control_send, queues.control)),
-        core.spawn(read_control(
-            Arc::clone(&core),
-            Arc::clone(&link),
-            control_recv,
-        )),
-        core.spawn(write_messages(
-            Arc::clone(&link),
-            queues.gossip,
-            queues.announce,
-        )),
-        core.spawn(accept_messages(Arc::clone(&core), Arc::clone(&link))),
-        core.spawn(accept_requests(Arc::clone(&core), Arc::clone(&link))),
-    ];
+    let mut tasks = JoinSet::new();
+    tasks.spawn(write_control(control_send, queues.control));
+    tasks.spawn(read_control(core.clone(), link.clone(), control_recv));
+    tasks.spawn(write_messages(link.clone(), queues.gossip, queues.announce));
+    tasks.spawn(accept_messages(core.clone(), link.clone()));
+    tasks.spawn(accept_requests(core.clone(), link.clone()));
+    let close_after_a_panic = async {
+        while let Some(ended) = tasks.join_next().await {
+            if let Err(error) = ended {
+                tracing::error!(peer = ?link.node, %error, "a task of a link has failed");
+                link.conn.close(CloseReason::Protocol);
+            }
+        }
+        std::future::pending().await
+    };
     let ended = tokio::select! {
         ended = link.conn.ended() => ended,
+        never = close_after_a_panic => never,
         () = core.stopped() => {
             link.conn.close(CloseReason::Shutdown);
             ConnectionEnd::Closed(CloseReason::Shutdown)
         }
     };
     link.bulk.close();
-    for task in tasks {
-        task.abort();
-    }
     ended
 }
 
 async fn write_control(mut send: SendStream, mut queue: mpsc::Receiver<LinkControlFrame>) {
-    while let Some(frame) = queue.recv().await {
-        if write_frame(&mut send, &frame).await.is_err() {
+    while let Some(next) = queue.recv().await {
+        if write_frame(&mut send, &next).await.is_err() {
             return;
         }
     }
@@ -79,7 +79,7 @@ async fn read_control(core: Arc<PeerContext>, link: Arc<PeerLink>, mut recv: Rec
             Ok(LinkControlFrame::Statements(statements)) => {
                 core.add_statements(statements, Some(link.node));
             }
-            Ok(LinkControlFrame::Have { ids, ask }) => core.answer_have(&link, &ids, ask),
+            Ok(LinkControlFrame::Have { ids, ask }) => core.answer_listing(&link, ids, ask),
             Err(error) => {
                 tracing::debug!(peer = ?link.node, %error, "control stream ended");
                 link.conn.close(CloseReason::Protocol);
@@ -124,8 +124,8 @@ async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
         let mut recv = recv.throttled(&link.throttle);
         let (core, node) = (Arc::clone(&core), link.node);
         let task = async move {
-            let read = limit_silence(timeouts::REQUEST, recv.read_all(MESSAGE_BYTES_MAX)).await;
-            if let Ok(Ok(bytes)) = read {
+            let read = frame::read_rest(&mut recv, MESSAGE_BYTES_MAX);
+            if let Ok(Ok(bytes)) = limit_silence(timeouts::REQUEST, read).await {
                 dispatch_message(&core, node, &bytes);
             }
             drop(slot);
@@ -154,7 +154,7 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
                 Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
                 Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,
                 Ok(Ok(3)) => {
-                    if let Err(error) = verifier_sync::receive(&core, node, recv, send).await {
+                    if let Err(error) = verifier_sync::receive(&core, node, (send, recv)).await {
                         tracing::debug!(peer = ?node, %error, "ticket verifiers did not arrive");
                     }
                 }

@@ -23,6 +23,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::base::sync::lock;
+use crate::network::test_kit::{loopback_config as config, wait_until as until};
 
 /// Timeout for awaited conditions.
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -54,14 +55,6 @@ struct PeerTestNode {
     peers: Arc<PeerNetwork>,
     events: Arc<Mutex<Vec<PeerEvent>>>,
     dir: TempDir,
-}
-
-fn config(dir: &TempDir, name: &str) -> PeerConfig {
-    let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
-    let listen = "127.0.0.1:0".parse().unwrap();
-    let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
-    config.gossip_interval = Duration::from_millis(100);
-    config
 }
 
 impl PeerTestNode {
@@ -175,26 +168,13 @@ async fn serve_info(info: NodeInfo) -> SocketAddr {
     addr
 }
 
-/// Waits until a condition holds.
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let met = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    assert!(
-        within(met).await.is_some(),
-        "not within the deadline: {what}"
-    );
-}
-
 async fn within<T>(task: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(DEADLINE, task).await.ok()
 }
 
 /// Sends a request to `to` and returns the response.
 async fn ask(from: &PeerTestNode, to: &PeerTestNode, bytes: &[u8]) -> Vec<u8> {
-    let (mut send, mut recv) = from.peers.request(to.id()).await.unwrap();
+    let (mut send, mut recv) = from.peers.open_stream(to.id()).await.unwrap();
     send.write_all(bytes).await.unwrap();
     send.shutdown().await.unwrap();
     let mut answer = Vec::new();

@@ -4,7 +4,7 @@
 //! removed from the cell therefore cannot come back with another member's ticket. The issuer
 //! signs each verifier. This file holds plain data; `verifier_sync` replicates the data.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use super::key::{self, NodeKey};
 use super::ticket::{InviteToken, TokenName};
 use super::wire;
 use crate::base::id::NodeId;
+use crate::network::replicated_set::ReplicatedSet;
 
 /// The most verifiers that a node keeps. Those that expire first are dropped first.
 const VERIFIERS_MAX: usize = 4096;
@@ -102,7 +103,7 @@ impl VerifierSet {
 
     /// Adds verifiers and drops outdated ones. Returns whether the set changed.
     pub(crate) fn merge(&mut self, verifiers: Vec<TicketVerifier>, now_s: u64) -> bool {
-        let before = self.short_ids();
+        let before = self.ids();
         for verifier in verifiers {
             self.0.entry(verifier.terms.name).or_insert(verifier);
         }
@@ -119,29 +120,20 @@ impl VerifierSet {
                 self.0.remove(name);
             }
         }
-        before != self.short_ids()
+        before != self.ids()
+    }
+}
+
+impl ReplicatedSet for VerifierSet {
+    type Id = u64;
+    type Item = TicketVerifier;
+
+    fn items(&self) -> impl Iterator<Item = (u64, &TicketVerifier)> {
+        self.0.iter().map(|(name, item)| (short_id(name), item))
     }
 
-    /// Lists the verifiers compactly, for [`Self::missing_from`] on another node.
-    pub(crate) fn short_ids(&self) -> Vec<u64> {
-        self.0.keys().map(short_id).collect()
-    }
-
-    /// Returns the verifiers that another node lacks.
-    pub(crate) fn missing_from(&self, short_ids: &HashSet<u64>) -> Vec<TicketVerifier> {
-        self.0
-            .values()
-            .filter(|v| !short_ids.contains(&short_id(&v.terms.name)))
-            .cloned()
-            .collect()
-    }
-
-    /// A short text that is equal for equal sets.
-    pub(crate) fn digest(&self) -> String {
-        format!(
-            "{:x}",
-            self.0.keys().fold(0, |sum, name| sum ^ short_id(name))
-        )
+    fn gossiped_digest(&self) -> String {
+        format!("{:x}", self.items().fold(0, |sum, (id, _)| sum ^ id))
     }
 }
 

@@ -1,23 +1,34 @@
 //! Replicates ticket verifiers to all members and stores them.
 //!
-//! A node sends the verifiers that a peer lacks when it issues a ticket, when a link comes up, and
-//! when the peer gossips a different digest. Nodes of the first release drop the request.
+//! The verifiers are a replicated set. The issuer of a ticket also offers them to every peer at once.
+//! Nodes of the first release drop an offer.
 
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::core::PeerContext;
-use super::link::{LinkRequestKind, PeerLink};
+use super::gossip::KEY_VERIFIERS;
+use super::gossip_pace::PUSH_PEERS;
+use super::link::LinkRequestKind;
+use super::set_sync;
 use super::silence::limit_silence;
 use super::streams::{RecvStream, SendStream};
 use super::verifier::{TicketTerms, TicketVerifier};
-use super::wire::{PeerFrameError, read_frame, write_frame};
-use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
-use crate::base::timeouts;
+use crate::base::{clock, format, timeouts};
+use crate::network::replicated_set::{
+    OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
+};
 
-/// Large enough for a full set of verifiers.
-const FRAME_BYTES_MAX: usize = 1 << 20;
+/// Every frame of this offer begins with the format version. In the other two frames, that byte is the
+/// encoding of `Some` and of `true`, so the receiver must never answer `None` or `false`.
+const OFFER: OfferFormat = OfferFormat {
+    items_prefix: &[format::CELL],
+    // Enough for a full set of verifiers.
+    frame_bytes_max: 1 << 20,
+};
 
 /// Signs and keeps the verifiers of this node's own tickets.
 pub(crate) async fn add_own(core: &PeerContext, tickets: impl IntoIterator<Item = TicketTerms>) {
@@ -38,46 +49,87 @@ pub(crate) async fn merge(core: &PeerContext, verifiers: Vec<TicketVerifier>) {
     }
 }
 
-/// Runs [`send_to`] for all links.
-pub(crate) async fn send_to_all(core: Arc<PeerContext>) {
-    let sends = core
-        .links()
-        .into_iter()
-        .map(|link| send_to(core.clone(), link));
-    futures::future::join_all(sends).await;
+/// Keeps the members' verifiers in step, until shutdown.
+pub(crate) async fn replicate(core: Arc<PeerContext>) {
+    set_sync::replicate(&core, &VerifierReplica(&core)).await;
 }
 
-/// Sends a peer the verifiers that it lacks, and waits until the peer has stored them.
-pub(crate) async fn send_to(core: Arc<PeerContext>, link: Arc<PeerLink>) {
-    let exchange = async {
-        let (mut send, mut recv) = link.open_request(LinkRequestKind::Verifiers).await?;
-        let known = read_frame(&mut recv, FRAME_BYTES_MAX).await?;
-        let missing = lock(&core.verifiers).missing_from(&known);
-        write_frame(&mut send, &missing).await?;
-        send.finish();
-        read_frame::<()>(&mut recv, FRAME_BYTES_MAX).await
+/// Sends every peer the verifiers that it lacks, and waits until the peers have stored them.
+pub(crate) async fn offer_to_all(core: Arc<PeerContext>) {
+    let (replica, links) = (VerifierReplica(&core), core.links());
+    futures::future::join_all(links.iter().map(|link| replica.offer(link.node))).await;
+}
+
+struct VerifierReplica<'a>(&'a PeerContext);
+
+impl SetReplica for VerifierReplica<'_> {
+    const GOSSIP_KEY: &'static str = KEY_VERIFIERS;
+    // After a new ticket all digests differ briefly, although the issuer has told every peer.
+    const PACE: OfferPace = OfferPace {
+        settle: Duration::from_secs(2),
+        retry: Duration::from_secs(10),
+        fan_out: PUSH_PEERS,
     };
-    let outcome = limit_silence(timeouts::CONFIRMATION, exchange).await;
-    tracing::trace!(peer = ?link.node, ?outcome, "sent ticket verifiers");
+
+    fn digest(&self) -> String {
+        lock(&self.0.verifiers).gossiped_digest()
+    }
+
+    fn offers_to_new_links(&self) -> bool {
+        true
+    }
+
+    async fn offer(&self, peer: NodeId) -> OfferOutcome {
+        let exchange = async {
+            let link = self.0.link(peer).ok_or(io::ErrorKind::NotConnected)?;
+            let streams = link.open_request(LinkRequestKind::Verifiers).await?;
+            let missing = |ids: &_| lock(&self.0.verifiers).missing_from(ids);
+            OFFER.send(streams, missing).await
+        };
+        let outcome = limit_silence(timeouts::CONFIRMATION, exchange).await;
+        tracing::trace!(?peer, ?outcome, "offered ticket verifiers");
+        // The confirmation says nothing about verifiers that the peer has refused.
+        OfferOutcome::Sent
+    }
 }
 
-/// Serves the other end of [`send_to`].
+/// Serves a member's offer.
 pub(crate) async fn receive(
     core: &PeerContext,
     from: NodeId,
-    mut recv: RecvStream,
-    mut send: SendStream,
-) -> Result<(), PeerFrameError> {
-    let known = lock(&core.verifiers).short_ids();
-    write_frame(&mut send, &known).await?;
-    let mut verifiers: Vec<TicketVerifier> = read_frame(&mut recv, FRAME_BYTES_MAX).await?;
-    // A new member gets the same verifiers from every peer at once; check each signature once.
-    verifiers.retain(|v| lock(&core.verifiers).terms(&v.terms.name).is_none());
-    // A read-only member must not displace real verifiers with its own.
-    verifiers.retain(|v| core.may_write(from) || core.may_write(v.terms.issuer));
-    verifiers.retain(|v| v.is_authentic(core.cell));
-    merge(core, verifiers).await;
-    write_frame(&mut send, &()).await?;
-    send.finish();
-    Ok(())
+    streams: (SendStream, RecvStream),
+) -> io::Result<()> {
+    let ids = lock(&core.verifiers).ids();
+    let store = |mut verifiers: Vec<TicketVerifier>| async move {
+        // A new member gets the same verifiers from every peer at once; check each signature once.
+        verifiers.retain(|v| lock(&core.verifiers).terms(&v.terms.name).is_none());
+        // A read-only member must not displace real verifiers with its own.
+        verifiers.retain(|v| core.may_write(from) || core.may_write(v.terms.issuer));
+        verifiers.retain(|v| v.is_authentic(core.cell));
+        merge(core, verifiers).await;
+        true
+    };
+    OFFER.receive(streams, Some(ids), store).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::key::NodeKey;
+    use super::super::ticket::InviteToken;
+    use super::*;
+    use crate::network::replicated_set::assert_offer_bytes;
+
+    #[test]
+    fn released_offer_keeps_its_bytes() {
+        let key = NodeKey::from_seed([1; 32]);
+        let terms = TicketTerms::new(
+            key.node(),
+            &InviteToken::generate(key.node()).unwrap(),
+            1,
+            2,
+        );
+        let verifier = postcard::to_stdvec(&TicketVerifier::sign(terms, &key, key.node())).unwrap();
+        let items = [&b"\x01\x01"[..], &verifier].concat();
+        assert_offer_bytes::<u64, TicketVerifier>(OFFER, (300, b"\x01\x01\xac\x02"), &items);
+    }
 }

@@ -54,10 +54,10 @@ async fn send_request(
         .get()
         .ok_or_else(|| io::Error::other("no peers yet"))?;
     let opened = match route {
-        ChunkRoute::Link => peers.request(peer).await,
-        ChunkRoute::Bulk { is_urgent } => peers.request_bulk(peer, is_urgent).await,
+        ChunkRoute::Link => peers.open_stream(peer).await,
+        ChunkRoute::Bulk { is_urgent } => peers.open_bulk_stream(peer, is_urgent).await,
     };
-    let (mut to, answer) = opened.map_err(io::Error::other)?;
+    let (mut to, answer) = opened.ok_or(io::ErrorKind::NotConnected)?;
     to.write_all(&request.encode()).await?;
     to.finish();
     Ok(answer)

@@ -22,8 +22,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::network::peers::{
-    CellMembership, NodeKey, PeerConfig, PeerRequestHandler, RecvStream, SendStream,
+    CellMembership, PeerConfig, PeerRequestHandler, RecvStream, SendStream,
 };
+use crate::network::test_kit::loopback_config as config;
 use crate::network::transfer::scheduler::wire::{DeltaHeader, GIVEN, SPLICED, TransferRequest};
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::ManifestNodeKind;
@@ -168,14 +169,6 @@ struct TransferTestNode {
     running: tokio::task::JoinHandle<()>,
     asked: Arc<AtomicU64>,
     behavior: ServerBehavior,
-}
-
-fn config(dir: &TempDir, name: &str) -> PeerConfig {
-    let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
-    let listen = "127.0.0.1:0".parse().unwrap();
-    let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
-    config.gossip_interval = Duration::from_millis(100);
-    config
 }
 
 impl TransferTestNode {

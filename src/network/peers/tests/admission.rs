@@ -275,7 +275,7 @@ async fn forgotten_node_is_disconnected_immediately() {
     .await;
     let left = |e: &PeerEvent| matches!(e, PeerEvent::Left { node, graceful: false, .. } if *node == b.id());
     until("told", || a.saw(left) == 1 && c.saw(left) == 1).await;
-    assert!(b.peers.request(a.id()).await.is_err());
+    assert!(b.peers.open_stream(a.id()).await.is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,7 +29,7 @@ async fn two() -> (PeerTestNode, PeerTestNode) {
 async fn open_bulk(from: &PeerTestNode, to: &PeerTestNode) -> (SendStream, RecvStream) {
     let opened = async {
         loop {
-            let (mut send, recv) = from.peers.request_bulk(to.id(), true).await.unwrap();
+            let (mut send, recv) = from.peers.open_bulk_stream(to.id(), true).await.unwrap();
             if recv.is_bulk() {
                 return (send, recv);
             }
@@ -74,7 +74,7 @@ async fn bulk_requests_behave_like_link_requests() {
     let all = (0..40_u8).map(|n| {
         let (a, b) = (&a, &b);
         async move {
-            let opened = a.peers.request_bulk(b.id(), false).await.unwrap();
+            let opened = a.peers.open_bulk_stream(b.id(), false).await.unwrap();
             assert!(opened.1.is_bulk());
             let bytes = vec![n; 200_000];
             assert!(round_trip(opened, &bytes).await.unwrap() == bytes);
@@ -125,7 +125,7 @@ async fn suspending_closes_idle_and_busy_connections_until_the_next_dial() {
     })
     .await;
     assert!(round_trip(busy, b"cut").await.is_err());
-    let fallback = a.peers.request_bulk(b.id(), false).await.unwrap();
+    let fallback = a.peers.open_bulk_stream(b.id(), false).await.unwrap();
     assert!(round_trip(fallback, b"next").await.unwrap() == b"next");
     assert!(round_trip(open_bulk(&a, &b).await, b"again").await.unwrap() == b"again");
 }
@@ -141,7 +141,7 @@ async fn bulk_connections_close_with_the_link() {
         assert!(read.expect("at once").is_err());
         // Bulk connections do not bypass a block.
         until("cut", || !from.has_link(to)).await;
-        assert!(from.peers.request_bulk(to.id(), false).await.is_err());
+        assert!(from.peers.open_bulk_stream(to.id(), false).await.is_none());
         a.peers.set_blocked(b.id(), false);
         until("mended", || a.has_link(&b) && b.has_link(&a)).await;
     }
@@ -210,7 +210,11 @@ async fn requests_use_the_link_when_tcp_is_unavailable() {
     let began = std::time::Instant::now();
     for (from, to) in [(&a, &b), (&b, &a)] {
         for n in 0..100_u32 {
-            let opened = from.peers.request_bulk(to.id(), n % 2 == 0).await.unwrap();
+            let opened = from
+                .peers
+                .open_bulk_stream(to.id(), n % 2 == 0)
+                .await
+                .unwrap();
             assert!(!opened.1.is_bulk());
             let bytes = n.to_le_bytes();
             assert!(round_trip(opened, &bytes).await.unwrap() == bytes);

@@ -21,8 +21,7 @@ async fn two_nodes_join_announce_and_ask() {
     turned.reverse();
     assert!(ask(&b, &a, &large).await == turned);
     let stranger = NodeId([1; 32]);
-    let error = a.peers.request(stranger).await.unwrap_err();
-    assert!(error.to_string().contains("cellfs members"), "{error}");
+    assert!(a.peers.open_stream(stranger).await.is_none());
     assert!(a.peers.announce(vec![0; ANNOUNCE_BYTES_MAX + 1]).is_err());
     let members = b.peers.members();
     assert_eq!(members.len(), 2);
@@ -153,7 +152,7 @@ async fn slow_reader_receives_the_whole_response() {
     until("linked", || one.has_link(&two) && two.has_link(&one)).await;
     let mut bytes = vec![0; 24_000_000];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
-    let (mut send, mut recv) = one.peers.request(two.id()).await.unwrap();
+    let (mut send, mut recv) = one.peers.open_stream(two.id()).await.unwrap();
     send.write_all(&bytes).await.unwrap();
     send.shutdown().await.unwrap();
     let mut answer = Vec::new();

@@ -56,6 +56,9 @@ async fn gossip_restarts_after_a_crash() {
         b.peers.set_state("k", &n.to_string()).unwrap();
         until("state", || a.value(&b, "k") == Some(n.to_string())).await;
     }
+    let mut jobs = a.config.jobs.reports();
+    jobs.retain(|job| job.panics > 0);
+    assert!(matches!(&jobs[..], [job] if job.name == "gossip" && job.panics == 2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,115 @@
+//! A set that every member holds in full: the membership log, the ticket verifiers, the cell's settings.
+//!
+//! Each member gossips a digest of its copy. If two digests differ, one member lists the ids of its items
+//! and the other sends the rest. Which items count, and what they mean, is up to the set itself.
+//!
+//! - [`ReplicatedSet`] compares two copies.
+//! - [`schedule`] decides when a member gets an *offer*, which is one such exchange.
+//! - [`OfferFormat`] carries an offer over a stream.
+//! - [`SetReplica`] joins the three on a node, and `PeerNetwork::replicate_set` runs it.
+//!
+//! Invariant: members with equal digests exchange nothing while their link lasts.
+
+pub(super) mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashSet;
+use std::hash::Hash;
+use std::io;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+pub(crate) use self::schedule::{OfferOutcome, OfferPace};
+use super::frame;
+use crate::base::id::NodeId;
+
+/// One member's copy of a set.
+pub(crate) trait ReplicatedSet {
+    /// A short name of an item.
+    type Id: Eq + Hash;
+    type Item: Clone;
+
+    fn items(&self) -> impl Iterator<Item = (Self::Id, &Self::Item)>;
+
+    /// Returns a short text that is equal for equal sets.
+    fn gossiped_digest(&self) -> String;
+
+    /// Lists the items compactly, for [`Self::missing_from`] on another member.
+    fn ids(&self) -> Vec<Self::Id> {
+        self.items().map(|(id, _)| id).collect()
+    }
+
+    /// Returns the items that a member with these ids lacks.
+    fn missing_from(&self, ids: &HashSet<Self::Id>) -> Vec<Self::Item> {
+        let missing = self.items().filter(|(id, _)| !ids.contains(id));
+        missing.map(|(_, item)| item.clone()).collect()
+    }
+}
+
+/// A running node's side of a replicated set.
+pub(crate) trait SetReplica: Sync {
+    /// The gossip key of the digest. A release without the set lacks the key.
+    const GOSSIP_KEY: &'static str;
+    const PACE: OfferPace;
+
+    /// Returns [`ReplicatedSet::gossiped_digest`] of the node's copy.
+    fn digest(&self) -> String;
+
+    /// Returns whether a new link gets an offer whatever the member gossips. Its digest may date from
+    /// before its restart.
+    fn offers_to_new_links(&self) -> bool;
+
+    fn offer(&self, peer: NodeId) -> impl Future<Output = OfferOutcome> + Send;
+
+    /// Waits for a change of the copy. The network knows by itself when its own sets change.
+    fn changed(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+}
+
+/// An offer in three frames: the receiver's ids, the missing items, and whether all of them are stored.
+/// A receiver that knows that it lacks nothing ends the offer with `None` in place of its ids.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OfferFormat {
+    /// The prefix of the frame with the items.
+    pub(crate) items_prefix: &'static [u8],
+    pub(crate) frame_bytes_max: usize,
+}
+
+impl OfferFormat {
+    /// Sends what `select` returns for the receiver's ids. Returns whether the receiver has stored it.
+    pub(crate) async fn send<Id: Eq + Hash + DeserializeOwned, Item: Serialize>(
+        self,
+        (mut to, mut from): (impl AsyncWrite + Unpin, impl AsyncRead + Unpin),
+        select: impl FnOnce(&HashSet<Id>) -> Vec<Item>,
+    ) -> io::Result<bool> {
+        let ids: Option<HashSet<Id>> = frame::read(&mut from, &[], self.frame_bytes_max).await?;
+        let Some(ids) = ids else {
+            return to.shutdown().await.map(|()| true);
+        };
+        frame::write(&mut to, self.items_prefix, &select(&ids)).await?;
+        to.shutdown().await?;
+        frame::read(&mut from, &[], 1).await
+    }
+
+    /// Serves the other end of [`Self::send`]. `store` returns whether all items are stored.
+    pub(crate) async fn receive<Item: DeserializeOwned, F: Future<Output = bool>>(
+        self,
+        (mut to, mut from): (impl AsyncWrite + Unpin, impl AsyncRead + Unpin),
+        ids: Option<Vec<impl Serialize>>,
+        store: impl FnOnce(Vec<Item>) -> F,
+    ) -> io::Result<()> {
+        frame::write(&mut to, &[], &ids).await?;
+        if ids.is_some() {
+            let items = frame::read(&mut from, self.items_prefix, self.frame_bytes_max).await?;
+            frame::write(&mut to, &[], &store(items).await).await?;
+        }
+        to.shutdown().await
+    }
+}
+
+#[cfg(test)]
+pub(crate) use self::tests::assert_offer_bytes;

@@ -1,0 +1,182 @@
+//! Requests between members.
+//!
+//! A request is a type that implements [`PeerRequest`]. [`PeerNetwork::call`] sends it and returns the
+//! typed answer, which comes from the handler that the member has given to [`RequestTable::serve`].
+//! If more than one value follows the request, [`PeerNetwork::open`] and
+//! [`RequestTable::serve_streams`] hand over the streams after the request.
+//!
+//! Each request has a stream of its own, and begins with a [`frame`] whose prefix is its kind.
+//!
+//! Invariants: a request or an answer above its limit is not read. A timeout limits the silence of the
+//! other side, never the duration. Threads: the runtime.
+
+mod kind;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Semaphore;
+
+use self::kind::AnswerFraming;
+pub use self::kind::RequestKind;
+pub use self::table::RequestTable;
+use self::table::{ANSWER_FOLLOWS, STILL_WORKING};
+use super::frame;
+use super::peers::{PeerNetwork, PeerSilent, RecvStream, SendStream, limit_silence};
+use crate::base::id::NodeId;
+
+/// A request to a member. Its postcard encoding is the body of the request, so a released type cannot
+/// gain fields.
+pub trait PeerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The answer, or [`RequestStreams`] if the two sides go on by themselves.
+    type Answer;
+    /// The kind, which no other type may have.
+    const KIND: RequestKind;
+    /// The largest encoded request, without its length and kind.
+    const BYTES_MAX: usize;
+    /// The longest silence that the caller accepts.
+    const TIMEOUT: Duration;
+    /// The largest encoded answer. The default suits a flag, a few numbers or a sentence.
+    const ANSWER_BYTES_MAX: usize = 4 << 10;
+    /// The most requests that a node serves at once. Further requests wait. By default, only QUIC's
+    /// limit on the streams of each member applies.
+    const SERVED_MAX: usize = Semaphore::MAX_PERMITS;
+}
+
+/// The two directions of a request's stream, after the request itself.
+#[derive(Debug)]
+pub struct RequestStreams {
+    /// Carries bytes to the other side. A drop without `finish` resets the stream.
+    pub to: SendStream,
+    /// Brings bytes from the other side.
+    pub from: RecvStream,
+}
+
+/// Why a request got no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The member has no link, or the link has ended.
+    #[error("the member is not connected")]
+    Unreachable,
+    /// The member has reset the stream: it does not know the kind, or cannot serve the request.
+    #[error("the member refuses the request; it may run an older release")]
+    Refused,
+    /// The member has a link, but has sent nothing for [`PeerRequest::TIMEOUT`].
+    #[error("the member does not answer")]
+    Silent,
+    /// The request or the answer exceeds its limit, or the answer cannot be decoded.
+    #[error("the request or its answer is malformed or too long")]
+    Malformed,
+}
+
+impl From<PeerSilent> for RequestError {
+    fn from(_: PeerSilent) -> Self {
+        Self::Silent
+    }
+}
+
+impl From<io::Error> for RequestError {
+    fn from(error: io::Error) -> Self {
+        // The list of links can lag behind the end of a connection, so only the stream knows.
+        match error.kind() {
+            io::ErrorKind::ConnectionReset => Self::Refused,
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::Malformed,
+            _ => Self::Unreachable,
+        }
+    }
+}
+
+impl From<RequestError> for io::Error {
+    fn from(error: RequestError) -> Self {
+        Self::other(error)
+    }
+}
+
+impl PeerNetwork {
+    /// Sends a request to a member and returns the answer.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. After any error, the member may or may not have served the request.
+    pub async fn call<R>(&self, peer: NodeId, request: &R) -> Result<R::Answer, RequestError>
+    where
+        R: PeerRequest<Answer: DeserializeOwned>,
+    {
+        // One limit covers both directions, so the answer is due only once the request can have arrived.
+        limit_silence(R::TIMEOUT, async {
+            let RequestStreams { mut to, mut from } = self.open(peer, request).await?;
+            to.finish();
+            Ok(read_answer::<R>(&mut from).await?)
+        })
+        .await?
+    }
+
+    /// Sends a request to a member and returns its streams. The caller limits any further silence.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. A refusal usually shows only at the first read.
+    pub async fn open<R: PeerRequest>(
+        &self,
+        peer: NodeId,
+        request: &R,
+    ) -> Result<RequestStreams, RequestError> {
+        let streams = limit_silence(R::TIMEOUT, self.open_stream(peer)).await?;
+        send_request(streams, request).await
+    }
+
+    /// Like [`Self::open`], for a large answer. Uses a bulk connection if the member is nearby and
+    /// reachable over TCP. A request that is not urgent waits for a free bulk connection.
+    pub(super) async fn open_bulk<R: PeerRequest>(
+        &self,
+        peer: NodeId,
+        request: &R,
+        is_urgent: bool,
+    ) -> Result<RequestStreams, RequestError> {
+        send_request(self.open_bulk_stream(peer, is_urgent).await, request).await
+    }
+}
+
+async fn send_request<R: PeerRequest>(
+    streams: Option<(SendStream, RecvStream)>,
+    request: &R,
+) -> Result<RequestStreams, RequestError> {
+    let (mut to, from) = streams.ok_or(RequestError::Unreachable)?;
+    limit_silence(R::TIMEOUT, to.write_all(&encode_request(request)?)).await??;
+    Ok(RequestStreams { to, from })
+}
+
+/// Encodes the frame of a request. Fails if the member would refuse its length.
+pub(super) fn encode_request<R: PeerRequest>(request: &R) -> Result<Vec<u8>, RequestError> {
+    let prefix = R::KIND.prefix();
+    let bytes = frame::encode(&prefix, request);
+    match bytes.len() <= size_of::<u32>() + prefix.len() + R::BYTES_MAX {
+        true => Ok(bytes),
+        false => Err(RequestError::Malformed),
+    }
+}
+
+async fn read_answer<R>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<R::Answer>
+where
+    R: PeerRequest<Answer: DeserializeOwned>,
+{
+    match R::KIND.framing() {
+        AnswerFraming::Bare => {}
+        AnswerFraming::WithLength => return frame::read(from, &[], R::ANSWER_BYTES_MAX).await,
+        AnswerFraming::AfterHeartbeats => loop {
+            match from.read_u8().await? {
+                STILL_WORKING => {}
+                ANSWER_FOLLOWS => break,
+                _ => return Err(frame::malformed("the heartbeat is malformed")),
+            }
+        },
+    }
+    frame::decode_body(&[], &frame::read_rest(from, R::ANSWER_BYTES_MAX).await?)
+}
+
+#[cfg(test)]
+pub(crate) use self::tests::{assert_answer_bytes, assert_request_bytes};

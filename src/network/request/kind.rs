@@ -1,0 +1,115 @@
+//! The bytes that begin the requests between members.
+//!
+//! A kind is never a version counter. A changed encoding takes a free byte, and the old kind stays
+//! served. A node resets the stream of an unknown kind, so the caller can fall back to an older one.
+//!
+//! Invariant: no two kinds have the same bytes. The bytes are the discriminants of an enum, so the
+//! compiler refuses a repetition.
+
+/// The kind bytes that several questions share. A second byte tells the questions apart.
+const SHARED_BYTES: [u8; 4] = [8, 18, 30, 31];
+
+const fn byte(kind: u8) -> u16 {
+    question(kind, 0)
+}
+
+/// Every shared byte has a question 0, which collides with any other use of that byte.
+const fn question(kind: u8, index: u8) -> u16 {
+    u16::from_be_bytes([kind, index])
+}
+
+/// What a request asks for. Each kind belongs to one [`super::PeerRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u16)]
+pub enum RequestKind {
+    /// The git objects behind heads, as a pack.
+    ObjectPack = byte(2),
+    /// The stored chunks of some files.
+    Availability = byte(3),
+    /// A whole chunk.
+    Chunk = byte(4),
+    /// A manifest or a git object, by its content id.
+    ContentById = byte(5),
+    /// A promise to keep a copy, or the status of a copy.
+    Copy = byte(6),
+    /// An offer of the cell's settings.
+    Settings = byte(7),
+    /// Whether writes are durable.
+    ConfirmWrites = question(8, 0),
+    /// The version of a path.
+    PathVersion = question(8, 1),
+    /// A page of the object catalog.
+    Catalog = question(8, 2),
+    /// An operation for the leader of a path.
+    Forward = byte(9),
+    /// The commit that a read-only member needs for its git clients.
+    Publish = byte(10),
+    /// Consent to the deletion of expired content.
+    Consent = byte(11),
+    /// A page of the claims on copies.
+    Claims = byte(12),
+    /// A message of `cellfs send`.
+    Message = byte(13),
+    /// The progress of purges.
+    Purges = question(18, 0),
+    /// Consent to a cut of the history.
+    MayCut = question(18, 1),
+    /// Whether the member stores a volume.
+    StoresVolume = question(18, 2),
+    /// Which of some content the member holds.
+    Holdings = question(30, 0),
+    /// Content to take from a node that goes.
+    Take = question(30, 1),
+    /// Whether the member holds commits.
+    Commits = question(30, 2),
+    /// The state of the member's handover.
+    Handover = question(30, 3),
+    /// What would be lost with a node.
+    Losses = question(30, 4),
+    /// The content that the member cannot reach.
+    Unavailable = question(30, 5),
+    /// What the member has yet to download.
+    Backlog = question(30, 6),
+    /// The member's clock.
+    Clock = question(31, 0),
+    /// The commits that have expired on the member.
+    ExpiredCommits = question(31, 1),
+    /// The git objects behind heads, with deltas and compression, from any position.
+    ObjectStream = byte(32),
+    /// The rest of a chunk, which may be compressed.
+    ChunkRest = byte(33),
+    /// The continuation of a stream of git objects.
+    Segment = byte(34),
+}
+
+/// How a single value travels back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnswerFraming {
+    /// The value fills the stream.
+    Bare,
+    /// The value is a frame, which begins with its length.
+    WithLength,
+    /// The member sends zeros while it works. Then a one and the value fill the stream.
+    AfterHeartbeats,
+}
+
+impl RequestKind {
+    /// Returns the one or two bytes between the length and the body of a request.
+    pub(super) fn prefix(self) -> Vec<u8> {
+        let bytes = (self as u16).to_be_bytes();
+        bytes[..prefix_len(bytes[0])].to_vec()
+    }
+
+    pub(super) fn framing(self) -> AnswerFraming {
+        match (self as u16).to_be_bytes() {
+            [10 | 12, _] => AnswerFraming::WithLength,
+            [30, _] => AnswerFraming::AfterHeartbeats,
+            _ => AnswerFraming::Bare,
+        }
+    }
+}
+
+/// Returns the length of the prefix that begins with a kind byte.
+pub(super) fn prefix_len(kind: u8) -> usize {
+    1 + usize::from(SHARED_BYTES.contains(&kind))
+}

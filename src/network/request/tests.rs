@@ -1,0 +1,243 @@
+//! Tests of requests between two members over loopback, and helpers that pin the bytes of a request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde::Deserialize;
+use tokio::time::sleep;
+
+use super::table::write_answer;
+use super::*;
+use crate::network::test_kit::TestMember;
+
+/// Asserts that a request travels as these pieces after its length, and is read back from them.
+#[track_caller]
+pub(crate) fn assert_request_bytes<R: PeerRequest>(request: &R, pieces: &[&[u8]]) {
+    let bytes = pieces.concat();
+    let len = u32::try_from(bytes.len()).unwrap().to_le_bytes();
+    let expected = Ok([&len[..], &bytes].concat());
+    assert_eq!(encode_request(request), expected);
+    let read: R = frame::decode_body(&R::KIND.prefix(), &bytes).unwrap();
+    assert_eq!(encode_request(&read), expected);
+}
+
+/// Asserts that an answer travels as these pieces, and is read back from them.
+#[track_caller]
+pub(crate) fn assert_answer_bytes<R>(answer: R::Answer, pieces: &[&[u8]])
+where
+    R: PeerRequest<Answer: Serialize + DeserializeOwned>,
+{
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let (runtime, bytes) = (runtime.enable_time().build().unwrap(), pieces.concat());
+    let read = runtime.block_on(read_answer::<R>(&mut &bytes[..])).unwrap();
+    for answer in [answer, read] {
+        let mut written = Vec::new();
+        let write = write_answer(R::KIND, async { Ok(answer) }, &mut written);
+        runtime.block_on(write).unwrap();
+        assert_eq!(written, bytes);
+    }
+}
+
+/// Defines a request that carries an [`Order`].
+macro_rules! test_request {
+    ($name:ident, $kind:ident, $answer:ty, $timeout:expr) => {
+        #[derive(Serialize, Deserialize)]
+        struct $name(Order);
+
+        impl PeerRequest for $name {
+            type Answer = $answer;
+            const KIND: RequestKind = RequestKind::$kind;
+            const BYTES_MAX: usize = 10;
+            const TIMEOUT: Duration = $timeout;
+            const ANSWER_BYTES_MAX: usize = 15;
+            const SERVED_MAX: usize = 2;
+        }
+    };
+}
+
+const PATIENT: Duration = Duration::from_secs(60);
+const IMPATIENT: Duration = Duration::from_secs(1);
+
+test_request!(Bare, Clock, String, PATIENT);
+test_request!(Sibling, ExpiredCommits, String, PATIENT);
+test_request!(WithLength, Claims, String, PATIENT);
+test_request!(WithHeartbeats, Backlog, String, PATIENT);
+test_request!(Hasty, Message, String, IMPATIENT);
+test_request!(Unserved, Consent, String, PATIENT);
+test_request!(Streamed, Forward, RequestStreams, PATIENT);
+// The two ends of an answer that arrives slowly.
+test_request!(Trickled, Publish, String, IMPATIENT);
+test_request!(Trickling, Publish, RequestStreams, PATIENT);
+
+#[derive(Serialize, Deserialize)]
+enum Order {
+    Double(String),
+    Fail,
+    Hang,
+}
+
+fn double(text: &str) -> Order {
+    Order::Double(text.to_owned())
+}
+
+#[derive(Default)]
+struct Service {
+    begun: AtomicUsize,
+}
+
+impl Service {
+    async fn obey(self: Arc<Self>, order: Order) -> Result<String, &'static str> {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        match order {
+            Order::Double(text) => Ok(text.repeat(2)),
+            Order::Fail => Err("as ordered"),
+            Order::Hang => std::future::pending().await,
+        }
+    }
+
+    async fn wait_until_begun(&self, count: usize) {
+        while self.begun.load(Ordering::SeqCst) < count {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+async fn echo(_: Arc<Service>, _: NodeId, _: Streamed, mut it: RequestStreams) -> io::Result<()> {
+    tokio::io::copy(&mut it.from, &mut it.to).await?;
+    it.to.shutdown().await
+}
+
+async fn trickle(
+    _: Arc<Service>,
+    _: NodeId,
+    _: Trickling,
+    mut streams: RequestStreams,
+) -> io::Result<()> {
+    for byte in frame::encode(&[], &"slow but alive") {
+        streams.to.write_all(&[byte]).await?;
+        sleep(IMPATIENT / 8).await;
+    }
+    streams.to.shutdown().await
+}
+
+/// Returns a caller, a member that serves, and its service.
+async fn start() -> (TestMember, TestMember, Arc<Service>) {
+    let (service, mut table) = (Arc::new(Service::default()), RequestTable::default());
+    table.serve(&service, |it, _, Bare(order)| it.obey(order));
+    table.serve(&service, |it, _, Sibling(_)| it.obey(double("other")));
+    table.serve(&service, |it, _, WithLength(order)| it.obey(order));
+    table.serve(&service, |it, _, WithHeartbeats(order)| it.obey(order));
+    table.serve(&service, |it, _, Hasty(order)| it.obey(order));
+    table.serve_streams(&service, echo);
+    table.serve_streams(&service, trickle);
+    let server = TestMember::found(table).await;
+    (server.admit(RequestTable::default()).await, server, service)
+}
+
+#[test]
+fn each_framing_has_its_bytes() {
+    assert_request_bytes(&WithLength(double("a")), &[b"\x0c\0\x01a"]);
+    assert_request_bytes(&Sibling(Order::Hang), &[b"\x1f\x01\x02"]);
+    assert_answer_bytes::<Bare>("a".into(), &[b"\x01a"]);
+    assert_answer_bytes::<WithLength>("a".into(), &[b"\x02\0\0\0\x01a"]);
+    assert_answer_bytes::<WithHeartbeats>("a".into(), &[b"\x01\x01a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_go_out_until_the_answer_is_ready() {
+    let work = async {
+        sleep(Duration::from_secs(10)).await;
+        Ok("a")
+    };
+    let mut bytes = Vec::new();
+    let write = write_answer(WithHeartbeats::KIND, work, &mut bytes);
+    write.await.unwrap();
+    assert_eq!(bytes, b"\0\0\0\x01\x01a");
+    let answer = read_answer::<WithHeartbeats>(&mut &bytes[..]).await;
+    assert_eq!(answer.unwrap(), "a");
+}
+
+#[test]
+#[should_panic(expected = "Publish has two handlers")]
+fn two_types_cannot_share_a_kind() {
+    let (service, mut table) = (Arc::new(Service::default()), RequestTable::default());
+    table.serve_streams(&service, trickle);
+    table.serve(&service, |it, _, Trickled(order)| it.obey(order));
+}
+
+#[tokio::test]
+async fn each_request_reaches_its_handler() {
+    let (caller, server, _service) = start().await;
+    let (peers, to, twice) = (&caller.peers, server.id(), Ok("abab".to_owned()));
+    assert_eq!(peers.call(to, &Bare(double("ab"))).await, twice);
+    assert_eq!(peers.call(to, &WithLength(double("ab"))).await, twice);
+    assert_eq!(peers.call(to, &WithHeartbeats(double("ab"))).await, twice);
+    let other = peers.call(to, &Sibling(double("ab"))).await;
+    assert_eq!(other.unwrap(), "otherother");
+    let mut streams = peers.open(to, &Streamed(Order::Fail)).await.unwrap();
+    streams.to.write_all(b"more").await.unwrap();
+    streams.to.finish();
+    let echoed = frame::read_rest(&mut streams.from, 9).await;
+    assert_eq!(echoed.unwrap(), b"more");
+}
+
+#[tokio::test]
+async fn failures_are_told_apart() {
+    let (caller, server, service) = start().await;
+    let (peers, to) = (&caller.peers, server.id());
+    let stranger = peers.call(NodeId([1; 32]), &Bare(double("a"))).await;
+    assert_eq!(stranger, Err(RequestError::Unreachable));
+    let unknown = peers.call(to, &Unserved(double("a"))).await;
+    assert_eq!(unknown, Err(RequestError::Refused));
+    let failed = peers.call(to, &Bare(Order::Fail)).await;
+    assert_eq!(failed, Err(RequestError::Refused));
+    let hanging = peers.call(to, &Hasty(Order::Hang)).await;
+    assert_eq!(hanging, Err(RequestError::Silent));
+    let cut_link = async {
+        service.wait_until_begun(3).await;
+        server.peers.set_paused(true);
+    };
+    let (cut, ()) = tokio::join!(peers.call(to, &Bare(Order::Hang)), cut_link);
+    assert_eq!(cut, Err(RequestError::Unreachable));
+}
+
+#[tokio::test]
+async fn slow_answer_outlasts_the_timeout() {
+    let (caller, server, _service) = start().await;
+    let answer = caller.peers.call(server.id(), &Trickled(Order::Fail)).await;
+    assert_eq!(answer.unwrap(), "slow but alive");
+}
+
+#[tokio::test]
+async fn limits_hold_on_both_sides() {
+    let (caller, server, service) = start().await;
+    let (peers, to, malformed) = (&caller.peers, server.id(), Err(RequestError::Malformed));
+    assert_eq!(peers.call(to, &Bare(double("123456789"))).await, malformed);
+    assert_eq!(service.begun.load(Ordering::SeqCst), 0);
+    // The longest request is served, but its answer has two bytes too many.
+    let longest = || double("12345678");
+    assert_eq!(peers.call(to, &Bare(longest())).await, malformed);
+    assert_eq!(peers.call(to, &WithLength(longest())).await, malformed);
+    assert!(peers.call(to, &Bare(double("1234567"))).await.is_ok());
+    assert_eq!(service.begun.load(Ordering::SeqCst), 3);
+    // No body follows these beginnings. A member that waited for one would be silent.
+    for bytes in [&b"\x0c\0\0\0\x0c"[..], b"\0\0\0\0\x0c", b"\x01\0\0\0\x1f"] {
+        let (mut send, mut receive) = peers.open_stream(to).await.unwrap();
+        send.write_all(bytes).await.unwrap();
+        let read = limit_silence(Duration::from_secs(8), receive.read_u8()).await;
+        let error = RequestError::from(read.unwrap().unwrap_err());
+        assert_eq!(error, RequestError::Refused, "{bytes:?}");
+    }
+}
+
+#[tokio::test]
+async fn requests_beyond_the_served_number_wait() {
+    let (caller, server, service) = start().await;
+    let (peers, to) = (&caller.peers, server.id());
+    let _first = peers.open(to, &Hasty(Order::Hang)).await.unwrap();
+    let _second = peers.open(to, &Hasty(Order::Hang)).await.unwrap();
+    service.wait_until_begun(2).await;
+    assert!(peers.call(to, &Hasty(double("a"))).await.is_err());
+    assert_eq!(service.begun.load(Ordering::SeqCst), 2);
+    assert!(peers.call(to, &Bare(double("a"))).await.is_ok());
+}

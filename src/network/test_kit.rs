@@ -1,0 +1,74 @@
+//! Members of a cell for unit tests: real peers over loopback, without a node.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use super::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler};
+use crate::base::id::NodeId;
+
+/// Returns the settings of a member that listens on loopback and gossips quickly.
+pub(crate) fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
+    let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
+    config.gossip_interval = Duration::from_millis(100);
+    config
+}
+
+/// Waits until a condition holds.
+pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed().as_secs() < 90, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// A running member.
+pub(crate) struct TestMember {
+    pub(crate) peers: Arc<PeerNetwork>,
+    _dir: TempDir,
+}
+
+impl TestMember {
+    /// Founds a cell.
+    pub(crate) async fn found(handler: impl PeerRequestHandler) -> Self {
+        let dir = TempDir::new().unwrap();
+        let config = loopback_config(&dir, "founder");
+        let cell = CellMembership::found(&config.key, dir.path(), "founder").unwrap();
+        Self::start(dir, config, cell, handler).await
+    }
+
+    /// Adds a member to the cell, and waits for the link between the two.
+    pub(crate) async fn admit(&self, handler: impl PeerRequestHandler) -> Self {
+        let dir = TempDir::new().unwrap();
+        let mut config = loopback_config(&dir, "joiner");
+        // Only the joiner can dial, so no second connection replaces the link and ends its requests.
+        config.advertise = vec!["127.0.0.1:0".parse().unwrap()];
+        let ticket = self.peers.invite(1, Duration::from_secs(3600), &[]).await;
+        let ticket = ticket.unwrap().to_string();
+        let cell = CellMembership::join_with_ticket(&config, &ticket).await;
+        let joiner = Self::start(dir, config, cell.unwrap(), handler).await;
+        // Gossip has crossed the link, so both ends have registered it.
+        let knows = |a: &Self, b: &Self| a.peers.has_state(b.id());
+        wait_until("a link", || knows(self, &joiner) && knows(&joiner, self)).await;
+        joiner
+    }
+
+    async fn start(
+        dir: TempDir,
+        config: PeerConfig,
+        cell: CellMembership,
+        handler: impl PeerRequestHandler,
+    ) -> Self {
+        let started = PeerNetwork::start(config, cell, Arc::new(handler)).await;
+        let (peers, _events) = started.unwrap();
+        Self { peers, _dir: dir }
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.peers.node()
+    }
+}
