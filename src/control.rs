@@ -11,20 +11,21 @@
 
 pub mod byte_stream;
 pub mod client;
+mod command;
 pub mod failure;
+mod lines;
 pub mod lock;
 pub mod node;
 pub mod readiness;
 pub mod restart;
 pub mod server;
 pub(crate) mod socket;
+pub mod table;
 pub mod wire;
 
-/// Version of the request and answer lines.
-pub const PROTOCOL_VERSION: u32 = 1;
-/// Longest request or answer, in bytes.
-pub const LINE_BYTES_MAX: usize = 1 << 20;
+pub(crate) use command::command;
+pub use command::{Command, WithDownload, WithProgress, WithUpload};
+pub use lines::PROTOCOL_VERSION;
+
 /// Maximum number of concurrent connections. Further connections wait in the listen backlog.
-pub const CONNECTIONS_MAX: usize = 64;
-/// Name of the socket in a state directory.
-pub const SOCKET_NAME: &str = "control.sock";
+pub(crate) const CONNECTIONS_MAX: usize = 64;

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::LINE_BYTES_MAX;
 use super::failure::{CommandError, CommandResult};
+use super::lines::LINE_BYTES_MAX;
 use super::wire::SyncProgress;
 
 /// Maximum number of lines queued for a slow starter. Further progress lines are dropped.

@@ -14,13 +14,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::byte_stream::{self, ControlFrameReader};
 use super::failure::{CommandError, CommandResult};
+use super::lines::{LINE_BYTES_MAX, PROTOCOL_VERSION};
 use super::lock::StateLock;
 use super::node::ControlApi;
-use super::socket::SocketPath;
+use super::socket::{SOCKET_NAME, SocketPath};
 use super::wire::{
     ControlRequest, PlacementRequest, RequestLine, ResponseLine, SyncRequest, SyncUpdate,
 };
-use super::{CONNECTIONS_MAX, LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
+
+use super::CONNECTIONS_MAX;
 
 /// Idle connections are closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,6 +5,9 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+/// Name of the control socket in a state directory.
+pub(super) const SOCKET_NAME: &str = "control.sock";
+
 /// A path to `dir/name` that is short enough for a socket address. Valid until dropped.
 #[derive(Debug)]
 pub(crate) struct SocketPath {

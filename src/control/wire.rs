@@ -11,6 +11,7 @@ use crate::base::mount_options::MountOptions;
 use crate::base::path::VolumePath;
 
 mod chunks;
+mod commands;
 mod copies;
 mod events;
 mod gc;
@@ -30,6 +31,7 @@ mod traffic;
 mod volumes;
 
 pub use chunks::ChunkReadRequest;
+pub use commands::*;
 pub use copies::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PinRequest, PlacementReport,
     TagsRequest,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::output::CommandOutput;
+use super::output::{print_json, print_raw};
 use super::paths::quoted;
 use crate::base::duration::parse_precise;
 use crate::control::failure::{CommandError, CommandResult};
@@ -15,7 +15,7 @@ use crate::gossip::GossipConfig;
 use crate::gossip::eval::EvalScenario;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum EvalCommand {
+pub(super) enum EvalSubcommand {
     /// Simulate a gossip group in virtual time, and print how fast and how reliably news spreads
     Gossip(EvalGossipArgs),
 }
@@ -82,7 +82,7 @@ fn parse_churn(text: &str) -> Result<f64, &'static str> {
     Ok(parse_share(share)? * 60.0 / period.as_secs_f64())
 }
 
-pub(super) fn run(EvalCommand::Gossip(args): EvalCommand) -> CommandResult<()> {
+pub(super) fn run(EvalSubcommand::Gossip(args): EvalSubcommand) -> CommandResult<()> {
     let scenario = EvalScenario {
         nodes: args.nodes,
         latency: args.latency,
@@ -113,8 +113,8 @@ pub(super) fn run(EvalCommand::Gossip(args): EvalCommand) -> CommandResult<()> {
         let _ = write!(io::stderr(), "\r\x1b[2K");
     }
     match args.json {
-        true => CommandOutput::new().json(None, &report)?,
-        false => CommandOutput::new().line(&report)?,
+        true => print_json(&report)?,
+        false => print_raw(&report)?,
     }
     let written = page.map(|mut page| page.write_all(report.to_html().as_bytes()));
     written.transpose().map(drop).map_err(page_error)

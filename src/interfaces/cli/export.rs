@@ -7,10 +7,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::membership::print_note;
-use super::output::CommandOutput;
+use super::output::{or_text, print_json, print_note, print_raw, size};
 use super::paths::quoted;
-use super::screen::size;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::export;
 use crate::interfaces::export::{ExportOptions, ExportProgress, ExportRemark};
@@ -61,16 +59,11 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         let _ = write!(io::stderr(), "{CLEAR_LINE}");
     }
     let report = report?;
-    let mut out = CommandOutput::new();
     if args.show.json {
-        out.json(None, &report)?;
+        print_json(&report)?;
     } else {
-        let part = if report.problems.is_empty() {
-            ""
-        } else {
-            "a part of "
-        };
-        out.line(format_args!(
+        let part = or_text(report.problems.first().map(|_| "a part of "), "");
+        print_raw(format!(
             "exported {part}volume {} to {}: {} files, {} directories, {}",
             report.volume,
             quoted(&args.dir),
@@ -81,7 +74,7 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
             remarks
                 .iter()
-                .for_each(|it| print_note(&describe(label, it)));
+                .for_each(|it| print_note(describe(label, it)));
         }
     }
     let what = match report.problems.len() {

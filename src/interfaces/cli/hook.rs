@@ -1,9 +1,26 @@
 //! `cellfs hook`: the hooks that git runs for a push, and the node's helper for inotify events.
 
-use super::args::{HookArgs, HookName};
+use clap::{Args, ValueEnum};
+
 use crate::base::event_helper;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::git::hook;
+
+#[derive(Debug, Args)]
+pub(super) struct HookArgs {
+    /// The hook to run
+    name: HookName,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum HookName {
+    /// Runs before git accepts the pushed objects
+    PreReceive,
+    /// Replaces git's ref update
+    ProcReceive,
+    /// Started by a node, not by git: raises inotify events for remote changes
+    RaiseEvents,
+}
 
 pub(super) fn run(args: &HookArgs) -> CommandResult<()> {
     let done = match args.name {

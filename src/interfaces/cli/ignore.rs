@@ -1,15 +1,13 @@
 //! The command `cellfs ignore`.
 
-use clap::Args as Group;
+use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CommandOutput, sanitize};
-use super::screen::size;
-use crate::control::client::ControlClient;
+use super::output::{TextTable, print_json, print_line, print_omitted, size};
 use crate::control::failure::CommandResult;
-use crate::control::wire::{IgnoreRequest, IgnoreSuggestion};
+use crate::control::wire::IgnoreCommand;
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct IgnoreArgs {
     /// List replicated directories that are large and look generated
     #[arg(long)]
@@ -21,29 +19,22 @@ pub(super) struct IgnoreArgs {
 }
 
 pub(super) fn run(args: &IgnoreArgs) -> CommandResult<()> {
-    let request = IgnoreRequest {
-        volume: args.volume.name()?,
-        suggest: args.suggest,
-    };
-    let report = ControlClient::connect(&args.show.state.dir())?.ignored(request)?;
-    let mut out = CommandOutput::new();
+    let (volume, suggest) = (args.volume.name()?, args.suggest);
+    let report = args.show.call(&IgnoreCommand { volume, suggest })?;
     if args.show.json {
-        return out.json(None, &report);
+        return print_json(&report);
     }
-    for path in &report.local {
-        out.line(sanitize(&path.to_string()))?;
-    }
-    let row =
-        |it: &IgnoreSuggestion| vec![it.path.to_string(), it.files.to_string(), size(it.bytes)];
-    let rows: Vec<_> = report.suggestions.iter().map(row).collect();
-    out.table(&["DIRECTORY", "FILES", "SIZE"], &rows)?;
-    if report.more > 0 {
-        out.line(format_args!("and {} more", report.more))?;
-    }
-    match (args.suggest, rows.is_empty()) {
+    report.local.iter().try_for_each(print_line)?;
+    TextTable::new(&report.suggestions)
+        .column("DIRECTORY", |it| &it.path)
+        .column("FILES", |it| it.files)
+        .column("SIZE", |it| size(it.bytes))
+        .print()?;
+    print_omitted(report.more, "more")?;
+    match (suggest, report.suggestions.is_empty()) {
         (false, _) => Ok(()),
-        (true, true) => out.line("no replicated directory is large and looks generated"),
-        (true, false) => out.line(
+        (true, true) => print_line("no replicated directory is large and looks generated"),
+        (true, false) => print_line(
             "To keep one on each machine: add its name to .cellfsignore, remove it, and generate it again.",
         ),
     }

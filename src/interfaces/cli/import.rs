@@ -18,9 +18,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::args::objects::ImportArgs;
+use clap::Args;
+
+use super::args::{StateArgs, VolumeArgs};
 use super::objects;
-use super::output::{CommandOutput, sanitize};
+use super::output::{print_note, print_raw};
 use super::paths::{lexical, quoted};
 use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
@@ -28,7 +30,10 @@ use crate::base::sync::lock;
 use crate::base::text_file;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::AddRequest;
+use crate::control::wire::AddCommand;
+
+/// Maximum for `--parallel`. Leaves control connections free for further commands.
+const PARALLEL_MAX: i64 = 32;
 
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -228,7 +233,7 @@ impl ImportUploader {
             Some(c) => c,
             None => ControlClient::connect(&self.state)?,
         };
-        let added = c.add(AddRequest { volume }, &mut file)?;
+        let added = c.upload(&AddCommand { volume }, &mut file)?;
         *client = Some(c);
         if fingerprint(&file)? != before || added.length != before.size {
             return Err(CommandError::failed("it changed while it was read"));
@@ -322,7 +327,27 @@ fn run_worker(
     }
 }
 
-pub(super) fn import(args: &ImportArgs) -> CommandResult<()> {
+#[derive(Debug, Args)]
+pub(super) struct ImportArgs {
+    /// The directory
+    dir: PathBuf,
+    /// Number of files to add concurrently
+    #[arg(long, value_name = "N", default_value_t = 4,
+          value_parser = clap::value_parser!(u8).range(1..=PARALLEL_MAX))]
+    parallel: u8,
+    /// File recording the imported files, for resuming; created if missing
+    #[arg(long, value_name = "FILE")]
+    record: Option<PathBuf>,
+    /// Number of retries per failed file, a second apart
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    retry: u8,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
     let dir = lexical(&args.dir);
     if !dir.is_dir() {
         let what = format!("{} is not a directory", quoted(&args.dir));
@@ -407,7 +432,6 @@ impl ImportSummary {
         done: Receiver<FileImportResult>,
         record: &mut Option<ImportRecord>,
     ) -> CommandResult<()> {
-        let mut out = CommandOutput::new();
         while let Ok(first) = done.recv() {
             let (mut lines, mut shown) = (String::new(), Vec::new());
             let more = done.try_iter().take(LINES_AT_ONCE);
@@ -428,7 +452,7 @@ impl ImportSummary {
             }
             self.added += shown.len() as u64;
             if !shown.is_empty() {
-                out.line(shown.join("\n"))?;
+                print_raw(shown.join("\n"))?;
             }
             if let Some(e) = gone {
                 return Err(e);
@@ -438,23 +462,17 @@ impl ImportSummary {
     }
 
     fn print(&self) {
-        let mut err = io::stderr().lock();
-        for (path, f) in &self.failed {
-            let path = sanitize(&path.display().to_string());
-            let what = sanitize(&f.what);
-            let said = match what.contains(&path) {
-                true => what,
-                false => format!("{path}: {what}"),
-            };
-            let _ = writeln!(err, "failed: {said}");
+        for (path, failure) in &self.failed {
+            let path = path.display().to_string();
+            match failure.what.contains(&path) {
+                true => print_note(format!("failed: {failure}")),
+                false => print_note(format!("failed: {path}: {failure}")),
+            }
         }
-        let _ = writeln!(
-            err,
-            "{} added, {} known from the record, {} failed",
-            self.added,
-            self.skipped,
-            self.failed.len()
-        );
+        let (added, known, failed) = (self.added, self.skipped, self.failed.len());
+        print_note(format!(
+            "{added} added, {known} known from the record, {failed} failed"
+        ));
     }
 }
 

@@ -1,20 +1,17 @@
 //! `cellfs send` and `cellfs receive`: broadcasts between the members of a cell.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use clap::Args;
 use data_encoding::BASE64;
 
 use super::args::OutputArgs;
-use super::output::{CommandOutput, sanitize};
+use super::output::{print_json, print_line, print_names, print_note, print_raw};
 use super::watch::call_when_running;
 use crate::base::duration;
-use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    CellMessage, ControlRequest, GossipRequest, MessagePage, SendReport, SendRequest,
-};
+use crate::control::wire::{CellMessage, ReceiveCommand, SendCommand};
 use crate::gossip::limits::BODY_BYTES_MAX;
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(100);
@@ -53,25 +50,18 @@ pub(super) fn send(args: SendArgs) -> CommandResult<()> {
         ));
     }
     let acks = args.acks.unwrap_or(1);
-    let request = GossipRequest::Send(SendRequest {
+    let report = args.show.call(&SendCommand {
         tag: args.tag,
         body: BASE64.encode(&read_body()?),
         acks,
         timeout_ms: u64::try_from(args.timeout.as_millis()).unwrap_or(u64::MAX),
-    });
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let report: SendReport = client.call(ControlRequest::Gossip(request))?;
-    let (count, mut out) = (report.confirmed.len(), CommandOutput::new());
+    })?;
+    let count = report.confirmed.len();
     if args.show.json {
-        out.json(None, &report)?;
+        print_json(&report)?;
     } else if args.acks.is_some() || count < acks {
-        let lists = [
-            ("confirmed", &report.confirmed),
-            ("not confirmed", &report.unconfirmed),
-        ];
-        for (title, names) in lists.iter().filter(|(_, names)| !names.is_empty()) {
-            out.line(sanitize(&format!("{title}: {}", names.join(", "))))?;
-        }
+        print_names("confirmed", &report.confirmed)?;
+        print_names("not confirmed", &report.unconfirmed)?;
     }
     if count < acks {
         let what = format!(
@@ -88,7 +78,7 @@ pub(super) fn send(args: SendArgs) -> CommandResult<()> {
 fn read_body() -> CommandResult<Vec<u8>> {
     let (input, mut body) = (io::stdin().lock(), Vec::new());
     if input.is_terminal() {
-        let _ = writeln!(io::stderr(), "type the message, then press Ctrl-D");
+        print_note("type the message, then press Ctrl-D");
     }
     let read = input.take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut body);
     read.map_err(|error| CommandError::failed(format!("standard input: {error}")))?;
@@ -101,13 +91,12 @@ fn read_body() -> CommandResult<Vec<u8>> {
 }
 
 pub(super) fn receive(args: &ReceiveArgs) -> CommandResult<()> {
-    let (state, mut since, mut left) = (args.show.state.dir(), None, args.count);
+    let (mut since, mut left) = (None, args.count);
     while left != Some(0) {
         let tag = args.tag.clone();
-        let request = ControlRequest::Gossip(GossipRequest::Receive { tag, since });
-        let page: MessagePage = call_when_running(&state, &request, since.is_some())?;
+        let page = call_when_running(&args.show, &ReceiveCommand { tag, since }, since.is_some())?;
         if since.replace(page.cursor).is_none() {
-            let _ = writeln!(io::stderr(), "waiting for messages");
+            print_note("waiting for messages");
         }
         if page.must_poll && page.messages.is_empty() {
             std::thread::sleep(POLL_PAUSE);
@@ -127,13 +116,12 @@ fn print_message(message: &CellMessage, as_json: bool) -> CommandResult<()> {
     let body = BASE64.decode(message.body.as_bytes());
     let body = body.map_err(CommandError::bug)?;
     if as_json {
-        return CommandOutput::new().line(serde_json::json!({
+        return print_raw(serde_json::json!({
             "v": 1, "node": message.node, "name": message.name, "tag": message.tag,
             "body": str::from_utf8(&body).ok(), "body_base64": message.body,
         }));
     }
     let text = String::from_utf8_lossy(&body);
     let text = text.strip_suffix('\n').unwrap_or(&text);
-    let line = format!("{}  {}  {text}", message.name, message.tag);
-    CommandOutput::new().line(sanitize(&line))
+    print_line(format!("{}  {}  {text}", message.name, message.tag))
 }

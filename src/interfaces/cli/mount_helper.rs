@@ -8,9 +8,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use clap::{Arg, CommandFactory};
+use clap::{Arg, Args};
 
-use super::args::CliArgs;
+use super::start::MountArgs;
 use crate::base::mount_options::MountOptions;
 use crate::control::failure::{CommandError, CommandResult};
 
@@ -21,8 +21,8 @@ const NO_VOLUME: [&str; 3] = ["none", "cellfs", "-"];
 
 /// Returns the flag of `cellfs mount` that takes a value and has this long name.
 fn mount_flag(name: &str) -> Option<Arg> {
-    let command = CliArgs::command();
-    let mut flags = command.find_subcommand("mount")?.get_arguments();
+    let command = MountArgs::augment_args(clap::Command::new("mount"));
+    let mut flags = command.get_arguments();
     let flag = flags.find(|flag| flag.get_long() == Some(name))?;
     flag.get_action().takes_values().then(|| flag.clone())
 }

@@ -1,16 +1,18 @@
-//! What a new mount would hide, and `-o remount` of an existing one.
+//! Mount points: what a directory must be like to mount on it, dead mounts, and remounting.
 //!
-//! Invariant: no folder is mounted on the path to the node's own files, because the node would wait
-//! for itself. No threads.
+//! The functions avoid entering a mounted folder, because its node may be hung or dead.
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, mount_remount};
+use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
-use super::paths::quoted;
+use super::paths::{lexical, quoted};
 use crate::base::mount_options::MountOptions;
-use crate::base::mount_table::{self, FS_TYPE};
+use crate::base::mount_table::FS_TYPE;
+use crate::base::{dead_mount, mount_table};
 use crate::control::failure::{CommandError, CommandResult};
 
 /// The kernel follows at most this many symbolic links in one path.
@@ -82,8 +84,7 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
     let failure =
         |why: &str| CommandError::failed(format!("cannot remount {}: {why}", dir.display()));
     let name = quoted(dir);
-    let top = mount_table::mounts_on(dir).pop();
-    if top.is_none_or(|mount| mount.fs_type != FS_TYPE) {
+    if !is_cellfs_mount(dir) {
         return Err(
             failure("no cellfs folder is mounted there").hint(format!("cellfs mount {name}"))
         );
@@ -103,4 +104,123 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
         )),
         other => failure(&other.to_string()),
     })
+}
+
+/// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
+/// until replaced, so applications cannot write to the underlying directory.
+pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
+    let dir = canonical_mount_point(dir);
+    while is_dead(&dir) {
+        if !matches!(&mounts_on(&dir)[..], [.., below, _] if below == FS_TYPE) {
+            return Ok(dir);
+        }
+        detach_dead_mount(&dir)?;
+    }
+    if is_cellfs_mount(&dir) {
+        // A second mount would hide the first, and an unmount could hit the wrong mount.
+        return Err(
+            CommandError::failed(format!("{} is mounted already", dir.display()))
+                .hint(format!("cellfs umount {}", quoted(&dir))),
+        );
+    }
+    let (shown, name) = (dir.display(), quoted(&dir));
+    let (what, hint) = match std::fs::metadata(&dir) {
+        Ok(m) if m.is_dir() => return Ok(dir),
+        Ok(_) => (
+            format!("{shown} is not a directory"),
+            "choose a directory to mount on".to_owned(),
+        ),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => (
+            format!("{shown} does not exist"),
+            format!("mkdir -p {name}"),
+        ),
+        Err(e) if is_not_connected(&e) => (
+            format!("a dead mount of another file system is on {shown}"),
+            format!("umount -l {name}"),
+        ),
+        Err(e) => return Err(CommandError::failed(format!("{shown}: {e}"))),
+    };
+    Err(CommandError::failed(what).hint(hint))
+}
+
+/// Canonicalizes a mount point, if possible without accessing the mounted file system.
+pub(super) fn canonical_mount_point(dir: &Path) -> PathBuf {
+    let dir = lexical(dir);
+    let by_parent = match (dir.parent(), dir.file_name()) {
+        (Some(parent), Some(name)) => parent.canonicalize().map(|p| p.join(name)).ok(),
+        _ => None,
+    };
+    match by_parent {
+        Some(p) if top_mount(&p).is_some() => p,
+        other => dir
+            .canonicalize()
+            .unwrap_or_else(|_| other.unwrap_or_else(|| dir.clone())),
+    }
+}
+
+/// Returns whether the topmost mount on `dir` is a cellfs mount.
+pub(super) fn is_cellfs_mount(dir: &Path) -> bool {
+    top_mount(dir).is_some_and(|fs| fs == FS_TYPE)
+}
+
+/// Returns whether `dir` has a cellfs mount whose node has died.
+pub(super) fn is_dead(dir: &Path) -> bool {
+    is_cellfs_mount(dir) && dead_mount::is_dead(dir)
+}
+
+fn is_not_connected(e: &io::Error) -> bool {
+    matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))
+}
+
+fn top_mount(dir: &Path) -> Option<String> {
+    mounts_on(dir).pop()
+}
+
+/// File system types of the mounts on a folder, the topmost last.
+fn mounts_on(dir: &Path) -> Vec<String> {
+    let mounts = mount_table::mounts_on(dir).into_iter();
+    mounts.map(|mount| mount.fs_type).collect()
+}
+
+/// Lazily unmounts the topmost mount, even if busy.
+pub(super) fn detach_dead_mount(dir: &Path) -> CommandResult<()> {
+    let cannot = |why: &dyn std::fmt::Display| {
+        CommandError::failed(format!(
+            "the dead mount on {} cannot be detached: {why}",
+            dir.display()
+        ))
+        .hint(format!("sudo umount -l {}", quoted(dir)))
+    };
+    match unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+        Ok(()) => return Ok(()),
+        Err(Errno::PERM) => {}
+        Err(e) => return Err(cannot(&e)),
+    }
+    let done = Command::new("fusermount3")
+        .args(["-u", "-z", "--"])
+        .arg(dir)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|e| cannot(&format_args!("fusermount3: {e}")))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    Err(cannot(&String::from_utf8_lossy(&done.stderr).trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_folder_says_how_to_make_it() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let missing = dir.path().join("x y");
+        let f = prepare(&missing).expect_err("missing");
+        let quoted = quoted(&dir.path().canonicalize().expect("there").join("x y"));
+        assert_eq!(f.hint, Some(format!("mkdir -p {quoted}")));
+        std::fs::write(&missing, "").expect("written");
+        assert!(prepare(&missing).is_err_and(|f| f.what.ends_with("is not a directory")));
+        assert!(prepare(dir.path()).is_ok());
+    }
 }

@@ -6,25 +6,35 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::args::objects::{AddArgs, GetArgs, ListArgs, ObjectWaitArgs, RemoveArgs, StatArgs};
+use clap::{Args, Subcommand};
+
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::atomic_file::AtomicOutputFile;
-use super::membership::print_note;
-use super::output::{CommandOutput, sanitize, time};
+use super::levels::{describe_progress, require_level};
+use super::output::{TextTable, format_time, print_json, print_line, print_note, print_raw};
 use super::paths::quoted;
 use crate::base::cid::Cid;
-use crate::base::consistency::ConsistencyDemand;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use crate::base::sha256::Sha256Hasher;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
-    AddRequest, ObjectChange, ObjectPage, ObjectQuery, PlacementRequest, ReplicaReport,
+    AddCommand, CatalogObject, ChangeObjectCommand, GetCommand, ListObjectsCommand, ObjectChange,
+    ObjectPage, ObjectQuery, ReplicaReport, StatObjectCommand,
 };
 
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
+
+const LEVEL_HINT: &str = "use a smaller --on or a longer --timeout; cellfs layout shows the nodes";
+
+fn parse_id(text: &str) -> Result<Cid, String> {
+    let looks = crate::base::cid::ACCEPTED_FORMATS;
+    text.parse().map_err(|e| format!("{e}; {looks}"))
+}
 
 /// Returns a converter adding the path to an I/O error.
 fn path_error<'a>(path: &'a Path) -> impl Fn(io::Error) -> CommandError + 'a {
@@ -45,31 +55,42 @@ pub(super) fn open(path: &Path) -> CommandResult<File> {
     Ok(file)
 }
 
+#[derive(Debug, Args)]
+struct ObjectWaitArgs {
+    /// Return once these nodes have the change on disk: a number, quorum or all [default: this node]
+    #[arg(long, value_name = "LEVEL", value_parser = ConsistencyLevel::parse_for_folder)]
+    on: Option<ConsistencyLevel>,
+    /// Give up waiting for --on after this long; the change stays and goes on spreading
+    #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_timeout)]
+    timeout: Duration,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AddArgs {
+    /// The file; - for standard input
+    file: PathBuf,
+    #[command(flatten)]
+    wait: ObjectWaitArgs,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
 pub(super) fn add(args: &AddArgs) -> CommandResult<()> {
     let volume = args.volume.name()?;
-    let mut client = ControlClient::connect(&args.state.dir())?;
-    let what = AddRequest {
-        volume: volume.clone(),
+    let (command, mut client) = (AddCommand { volume }, args.state.connect()?);
+    let added = match args.file.as_os_str() == STANDARD {
+        true => client.upload(&command, &mut io::stdin().lock())?,
+        false => client.upload(&command, &mut open(&args.file)?)?,
     };
-    let added = if args.file.as_os_str() == STANDARD {
-        client.add(what, &mut io::stdin().lock())?
-    } else {
-        client.add(what, &mut open(&args.file)?)?
-    };
-    CommandOutput::new().line(added.id)?;
+    print_line(added.id)?;
     if args.wait.on.is_none() {
         return Ok(());
     }
-    let object = ObjectQuery {
-        volume,
-        id: added.id,
-    };
-    require_level(&change_object(
-        &mut client,
-        &object,
-        ObjectChange::Spread,
-        &args.wait,
-    )?)
+    let object = args.volume.object(added.id)?;
+    let report = change_object(&mut client, &object, ObjectChange::Spread, &args.wait)?;
+    require_level(&report, LEVEL_HINT)
 }
 
 /// Makes a change and waits for its level, with a line of progress every few seconds.
@@ -82,71 +103,84 @@ fn change_object(
     const ROUND: Duration = Duration::from_secs(5);
     let deadline = Instant::now() + wait.timeout;
     loop {
-        let demand = ConsistencyDemand {
-            level: wait.on.unwrap_or_default(),
-            timeout: deadline
-                .saturating_duration_since(Instant::now())
-                .min(ROUND),
-        };
-        let object = object.clone();
-        let report: ReplicaReport = client.placement(PlacementRequest::ChangeObject {
-            object,
+        let level = wait.on.unwrap_or_default();
+        let timeout = ROUND.min(deadline.saturating_duration_since(Instant::now()));
+        let report = client.call(&ChangeObjectCommand {
+            object: object.clone(),
             change,
-            demand,
+            demand: ConsistencyDemand { level, timeout },
         })?;
         if report.reached || report.lacking.is_empty() || Instant::now() >= deadline {
             return Ok(report);
         }
-        print_note(&super::replicas::describe_progress(Some(&report)));
+        print_note(describe_progress(Some(&report)));
         change = ObjectChange::Await;
     }
 }
 
-fn require_level(report: &ReplicaReport) -> CommandResult<()> {
-    if report.reached {
-        return Ok(());
-    }
-    let what = format!(
-        "{}: {}",
-        report.describe_shortfall(),
-        report.describe_lacking()
-    );
-    Err(CommandError::failed(sanitize(&what))
-        .hint("use a smaller --on or a longer --timeout; cellfs layout shows the nodes"))
+#[derive(Debug, Subcommand)]
+pub(super) enum ObjectSubcommand {
+    /// Show the length, the kind and the locally stored amount
+    Stat(StatArgs),
+    /// List the objects that were added on any node
+    List(ListArgs),
+    /// Delete an object on all nodes
+    Rm(RemoveArgs),
 }
 
-pub(super) fn remove(args: &RemoveArgs) -> CommandResult<()> {
-    let object = ObjectQuery {
-        volume: args.volume.name()?,
-        id: args.id,
-    };
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
+pub(super) fn run(command: ObjectSubcommand) -> CommandResult<()> {
+    match command {
+        ObjectSubcommand::Stat(args) => stat(&args),
+        ObjectSubcommand::List(args) => list(&args),
+        ObjectSubcommand::Rm(args) => remove(&args),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RemoveArgs {
+    /// An id printed by cellfs add, or a SHA-256
+    #[arg(value_parser = parse_id)]
+    id: Cid,
+    #[command(flatten)]
+    wait: ObjectWaitArgs,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn remove(args: &RemoveArgs) -> CommandResult<()> {
+    let object = args.volume.object(args.id)?;
+    let mut client = args.show.connect()?;
     let report = change_object(&mut client, &object, ObjectChange::Delete, &args.wait)?;
     match args.show.json {
-        true => CommandOutput::new().json(None, &report)?,
-        false => CommandOutput::new().line(format_args!("deleted {}", args.id))?,
+        true => print_json(&report)?,
+        false => print_line(format!("deleted {}", args.id))?,
     }
-    require_level(&report)
+    require_level(&report, LEVEL_HINT)
 }
 
-pub(super) fn list(args: &ListArgs) -> CommandResult<()> {
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let (mut out, mut all, mut after) = (CommandOutput::new(), ObjectPage::default(), None);
+#[derive(Debug, Args)]
+pub(super) struct ListArgs {
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn list(args: &ListArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let (mut all, mut after) = (ObjectPage::default(), None);
     loop {
         let volume = args.volume.name()?;
-        let page: ObjectPage = client.placement(PlacementRequest::ListObjects { volume, after })?;
+        let page = client.call(&ListObjectsCommand { volume, after })?;
         after = page.objects.last().map(|object| object.id);
         all.silent.extend(page.silent);
         if args.show.json {
             all.objects.extend(page.objects);
         } else {
-            for object in page.objects {
-                out.line(format_args!(
-                    "{}\t{}\t{}",
-                    object.id,
-                    object.length,
-                    time(object.time)
-                ))?;
+            for CatalogObject { id, length, time } in page.objects {
+                print_raw(format!("{id}\t{length}\t{}", format_time(time)))?;
             }
         }
         if !page.more {
@@ -154,15 +188,31 @@ pub(super) fn list(args: &ListArgs) -> CommandResult<()> {
         }
     }
     if args.show.json {
-        return out.json(None, &all);
+        return print_json(&all);
     }
     if !all.silent.is_empty() {
-        print_note(&format!(
+        print_note(format!(
             "the latest changes of these nodes may be missing: {}",
             all.silent.join(", ")
         ));
     }
     Ok(())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct GetArgs {
+    /// An id printed by cellfs add, a SHA-256, or a git object id
+    #[arg(value_parser = parse_id)]
+    id: Cid,
+    /// The file to write; - for standard output
+    out: PathBuf,
+    /// Overwrite an existing file
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    state: StateArgs,
 }
 
 /// A writer that hashes and counts the written bytes.
@@ -237,21 +287,18 @@ fn already_exists_error(out: &Path) -> CommandError {
 }
 
 pub(super) fn get(args: &GetArgs) -> CommandResult<()> {
-    let what = ObjectQuery {
-        volume: args.volume.name()?,
-        id: args.id,
-    };
-    let mut client = ControlClient::connect(&args.state.dir())?;
+    let what = GetCommand(args.volume.object(args.id)?);
+    let mut client = args.state.connect()?;
     if args.out.as_os_str() == STANDARD {
         let mut to = VerifyingWriter::new(io::stdout().lock());
-        let length = client.get(what, &mut to)?;
+        let length = client.download(&what, &mut to)?;
         to.flush().map_err(path_error(&args.out))?;
         return to.check(&args.id, length);
     }
     check_destination(args)?;
     let output = AtomicOutputFile::new(&args.out).map_err(path_error(&args.out))?;
     let mut to = VerifyingWriter::new(output.file());
-    let length = client.get(what, &mut to);
+    let length = client.download(&what, &mut to);
     let length = length.map_err(|f| with_output_path(&args.out, f))?;
     to.check(&args.id, length)?;
     output.persist(args.force).map_err(|e| match e.kind() {
@@ -260,32 +307,40 @@ pub(super) fn get(args: &GetArgs) -> CommandResult<()> {
     })
 }
 
-pub(super) fn stat(args: &StatArgs) -> CommandResult<()> {
-    let what = ObjectQuery {
-        volume: args.volume.name()?,
-        id: args.id,
-    };
-    let o = ControlClient::connect(&args.show.state.dir())?.object(what)?;
-    let mut out = CommandOutput::new();
+#[derive(Debug, Args)]
+pub(super) struct StatArgs {
+    /// An id printed by cellfs add, a SHA-256, or a git object id
+    #[arg(value_parser = parse_id)]
+    id: Cid,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn stat(args: &StatArgs) -> CommandResult<()> {
+    let what = args.volume.object(args.id)?;
+    let o = args.show.call(&StatObjectCommand(what))?;
     if args.show.json {
-        return out.json(None, &o);
+        return print_json(&o);
     }
     let here = match o.length_here {
         n if n == o.length => "all".to_owned(),
         n => format!("{n} of {} bytes", o.length),
     };
     let mut rows = vec![
-        vec!["id".to_owned(), o.id.to_string()],
-        vec!["kind".to_owned(), o.kind],
-        vec!["length".to_owned(), format!("{} bytes", o.length)],
+        ("id", o.id.to_string()),
+        ("kind", o.kind),
+        ("length", format!("{} bytes", o.length)),
     ];
     if let (Some(all), Some(some)) = (o.pieces, o.pieces_here) {
         let text = match some == all {
             true => all.to_string(),
             false => format!("{all}, {some} of them here"),
         };
-        rows.push(vec!["pieces".to_owned(), text]);
+        rows.push(("pieces", text));
     }
-    rows.push(vec!["here".to_owned(), here]);
-    out.table(&["", ""], &rows)
+    rows.push(("here", here));
+    let table = TextTable::new(&rows).column("", |(label, _)| label);
+    table.column("", |(_, text)| text).print()
 }

@@ -1,91 +1,140 @@
-//! Prints lines, aligned tables and JSON to standard output. A broken pipe ends the command.
+//! Prints lines, tables and JSON to standard output, and notes and questions to standard error.
+//!
+//! Invariant: only [`print_raw`] passes control characters on, so text from other nodes cannot send
+//! terminal escapes. A broken pipe ends the command.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 
 use serde::Serialize;
 
+use crate::base::calendar::format_utc;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 
-/// Standard output.
-#[derive(Debug)]
-pub(super) struct CommandOutput(io::Stdout);
+/// Prints a line as it is.
+pub(super) fn print_raw(text: impl Display) -> CommandResult<()> {
+    let mut out = io::stdout().lock();
+    let written = writeln!(out, "{text}").and_then(|()| out.flush());
+    written.map_err(|e| match e.kind() {
+        io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
+        _ => CommandError::failed(format!("standard output: {e}")),
+    })
+}
 
-impl CommandOutput {
-    pub(super) fn new() -> Self {
-        Self(io::stdout())
-    }
+/// Prints a line without control characters.
+pub(super) fn print_line(text: impl Display) -> CommandResult<()> {
+    print_raw(sanitize(&text.to_string()))
+}
 
-    /// Prints a line.
-    pub(super) fn line(&mut self, text: impl Display) -> CommandResult<()> {
-        let mut out = self.0.lock();
-        writeln!(out, "{text}")
-            .and_then(|()| out.flush())
-            .map_err(|e| match e.kind() {
-                io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
-                _ => CommandError::failed(format!("standard output: {e}")),
-            })
-    }
-
-    /// Prints a user's text as a line: unchanged into a pipe, and without control characters on a
-    /// terminal.
-    pub(super) fn content(&mut self, text: &str) -> CommandResult<()> {
-        match self.0.is_terminal() {
-            true => text
-                .split('\n')
-                .try_for_each(|line| self.line(sanitize(line))),
-            false => self.line(text),
-        }
-    }
-
-    /// Prints a JSON object with the format version `v`. Nests the value under `key`, if given.
-    pub(super) fn json(&mut self, key: Option<&str>, value: &impl Serialize) -> CommandResult<()> {
-        let bug = |e| CommandError::bug(format!("no JSON: {e}"));
-        let value = serde_json::to_value(value).map_err(bug)?;
-        let mut object = match (key, value) {
-            (None, serde_json::Value::Object(o)) => o,
-            (key, other) => {
-                let mut o = serde_json::Map::new();
-                o.insert(key.unwrap_or("value").to_owned(), other);
-                o
-            }
-        };
-        object.insert("v".to_owned(), 1.into());
-        let text = serde_json::to_string_pretty(&object).map_err(bug)?;
-        self.line(text)
-    }
-
-    /// Prints rows under headings, each column as wide as its widest cell.
-    pub(super) fn table(&mut self, headings: &[&str], rows: &[Vec<String>]) -> CommandResult<()> {
-        if rows.is_empty() {
-            return Ok(());
-        }
-        self.line(aligned(headings, rows))
+/// Prints `TITLE: NAME, NAME`, unless there are no names.
+pub(super) fn print_names(title: &str, names: &[String]) -> CommandResult<()> {
+    match names.is_empty() {
+        true => Ok(()),
+        false => print_line(format!("{title}: {}", names.join(", "))),
     }
 }
 
-fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
-    let mut width: Vec<usize> = headings.iter().map(|h| h.chars().count()).collect();
-    for row in rows {
-        for (w, cell) in width.iter_mut().zip(row) {
-            *w = (*w).max(cell.chars().count());
+/// Ends a list that omits `count` items, if it omits any.
+pub(super) fn print_omitted(count: u64, what: &str) -> CommandResult<()> {
+    match count {
+        0 => Ok(()),
+        _ => print_line(format!("and {count} {what}")),
+    }
+}
+
+/// Prints the fields of a value as a JSON object, with the format version `v`.
+pub(super) fn print_json(value: &impl Serialize) -> CommandResult<()> {
+    let bug = |e| CommandError::bug(format!("no JSON: {e}"));
+    let mut object = serde_json::to_value(value).map_err(bug)?;
+    object["v"] = 1.into();
+    print_raw(format_args!("{object:#}"))
+}
+
+/// Like [`print_json`], with a list as the only field.
+pub(super) fn print_json_list(key: &str, items: &[impl Serialize]) -> CommandResult<()> {
+    print_json(&BTreeMap::from([(key, items)]))
+}
+
+/// Prints a line without control characters to standard error.
+pub(super) fn print_note(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{}", sanitize(&text.to_string()));
+}
+
+/// Asks on standard error, and returns whether the answer is yes.
+pub(super) fn confirm(question: &str) -> bool {
+    let _ = write!(io::stderr(), "{question} [y/N] ");
+    let mut answer = String::new();
+    let _ = io::stdin().read_line(&mut answer);
+    let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+    // After Ctrl-D, the error that follows would start in the line of the question.
+    if !is_yes && !answer.ends_with('\n') {
+        print_note("");
+    }
+    is_yes
+}
+
+/// A table with a row for each `R`, built column by column. It prints nothing without rows.
+pub(super) struct TextTable<'a, R> {
+    rows: &'a [R],
+    /// The headings, and then a line for each row.
+    lines: Vec<String>,
+}
+
+impl<'a, R> TextTable<'a, R> {
+    pub(super) fn new(rows: &'a [R]) -> Self {
+        let lines = vec![String::new(); rows.len() + 1];
+        Self { rows, lines }
+    }
+
+    /// Adds a column that is as wide as its widest cell.
+    pub(super) fn column<D: Display>(mut self, heading: &str, cell: impl Fn(&'a R) -> D) -> Self {
+        let mut cells = vec![heading.to_owned()];
+        cells.extend(self.rows.iter().map(|row| sanitize(&cell(row).to_string())));
+        let width = cells.iter().map(|it| it.chars().count()).max().unwrap_or(0);
+        for (line, cell) in self.lines.iter_mut().zip(cells) {
+            *line += &format!("{cell:<width$}  ");
+        }
+        self
+    }
+
+    /// Adds a column whose cells may be empty.
+    pub(super) fn optional<D: Display>(
+        self,
+        heading: &str,
+        cell: impl Fn(&'a R) -> Option<D>,
+    ) -> Self {
+        self.column(heading, |row| or_text(cell(row), ""))
+    }
+
+    pub(super) fn print(self) -> CommandResult<()> {
+        self.print_after("")
+    }
+
+    /// Prints the table after an empty line.
+    pub(super) fn print_as_section(self) -> CommandResult<()> {
+        self.print_after("\n")
+    }
+
+    fn print_after(self, prefix: &str) -> CommandResult<()> {
+        match self.rows.is_empty() {
+            true => Ok(()),
+            false => print_raw(format_args!("{prefix}{}", self.render())),
         }
     }
-    let line = |cells: &mut dyn Iterator<Item = &str>| {
-        let mut text = String::new();
-        for (cell, w) in cells.zip(&width) {
-            let w = *w;
-            text += &format!("{:<w$}  ", sanitize(cell));
+
+    fn render(&self) -> String {
+        let mut lines: Vec<_> = self.lines.iter().map(|line| line.trim_end()).collect();
+        if lines[0].is_empty() {
+            lines.remove(0);
         }
-        text.truncate(text.trim_end().len());
-        text
-    };
-    let mut lines = Vec::new();
-    if headings.iter().any(|h| !h.is_empty()) {
-        lines.push(line(&mut headings.iter().copied()));
+        lines.join("\n")
     }
-    lines.extend(rows.iter().map(|r| line(&mut r.iter().map(String::as_str))));
-    lines.join("\n")
+}
+
+/// Formats a value, or returns the text for a missing one.
+pub(super) fn or_text(value: Option<impl Display>, missing: &str) -> String {
+    value.map_or_else(|| missing.to_owned(), |value| value.to_string())
 }
 
 /// Replaces control characters, so untrusted text cannot send terminal escapes.
@@ -95,7 +144,32 @@ pub(super) fn sanitize(text: &str) -> String {
         .collect()
 }
 
-pub(super) use crate::base::calendar::format_utc as time;
+pub(super) fn short_id(id: &str) -> String {
+    id.chars().take(10).collect()
+}
+
+/// Formats Unix seconds in UTC.
+pub(super) fn format_time(seconds: impl TryInto<i64>) -> String {
+    format_utc(seconds.try_into().unwrap_or(i64::MAX))
+}
+
+pub(super) fn size(bytes: u64) -> String {
+    match bytes {
+        0..1_000_000 => format!("{} kB", bytes / 1_000),
+        1_000_000..100_000_000 => {
+            format!("{}.{} MB", bytes / 1_000_000, bytes / 100_000 % 10)
+        }
+        _ => format!("{} MB", bytes / 1_000_000),
+    }
+}
+
+/// Formats a size in MB or GB.
+pub(super) fn byte_size(bytes: u64) -> String {
+    match bytes / 1_000_000 {
+        mb @ ..1_000 => format!("{mb} MB"),
+        mb => format!("{}.{} GB", mb / 1_000, mb / 100 % 10),
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -103,13 +177,16 @@ mod tests {
 
     #[test]
     fn tables_align_and_strip_control_characters() {
-        let rows = [
-            vec!["a".to_owned(), "bcd".to_owned()],
-            vec!["\x1b[31mlong".to_owned(), "e".to_owned()],
-        ];
+        let rows = [("a", Some("bcd")), ("\x1b[31mlong", None)];
+        let table = |x, y| {
+            TextTable::new(&rows)
+                .column(x, |it| it.0)
+                .optional(y, |it| it.1)
+        };
         assert_eq!(
-            aligned(&["X", "Y"], &rows),
-            "X          Y\na          bcd\n?[31mlong  e"
+            table("X", "Y").render(),
+            "X          Y\na          bcd\n?[31mlong"
         );
+        assert_eq!(table("", "").render(), "a          bcd\n?[31mlong");
     }
 }

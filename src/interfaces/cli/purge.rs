@@ -1,20 +1,20 @@
 //! The command `cellfs purge`.
 
-use std::io::{self, BufRead, Write};
 use std::path::PathBuf;
 
-use clap::Args as Group;
+use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::history::resolve_target;
-use super::output::{CommandOutput, sanitize, time};
-use super::screen::size;
-use super::show::short_id;
-use crate::control::client::ControlClient;
+use super::history::warn_of_clocks;
+use super::output::{
+    TextTable, confirm, format_time, print_json, print_line, print_omitted, print_raw, sanitize,
+    short_id, size,
+};
+use super::volume_paths::resolve_target;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ListedPurge, PurgeReport, PurgeRequest, PurgeVersionReport};
+use crate::control::wire::{ListedPurge, PurgeCommand, PurgeReport};
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct PurgeArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume. Without
     /// it, lists the earlier purges and the nodes that have done them
@@ -53,68 +53,51 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
         return Err(CommandError::usage("--json cannot ask for a confirmation")
             .hint("add --dry-run or --yes"));
     }
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    super::clock_warning::warn_of_clocks(&mut client, args.before.iter().chain(&args.at))?;
-    let mut request = PurgeRequest {
+    let mut client = args.show.connect()?;
+    warn_of_clocks(&mut client, args.before.iter().chain(&args.at))?;
+    let mut request = PurgeCommand {
         volume: args.volume.name()?,
         before: args.before.clone(),
         at: args.at.clone(),
         // The list comes before the removal, also with `--yes`.
         dry_run: args.dry_run || removes && !args.show.json,
         accept: args.accept,
-        ..PurgeRequest::default()
+        ..PurgeCommand::default()
     };
     if let Some(path) = &args.path {
         let of = resolve_target(&mut client, path, &args.volume)?;
         (request.volume, request.path) = (of.volume, Some(of.path));
     }
-    let (mut report, mut out) = (client.purge(request.clone())?, CommandOutput::new());
+    let mut report = client.call(&request)?;
     if args.show.json {
-        return out.json(None, &report);
+        return print_json(&report);
     }
     if args.path.is_some() {
-        print_selection(&mut out, &report)?;
+        print_selection(&report)?;
     }
     if removes {
-        if asks {
-            confirm()?;
+        if asks && !confirm("Remove this content from every node, for good?") {
+            return Err(CommandError::failed("nothing was purged").hint("answer y, or add --yes"));
         }
         (request.dry_run, request.fingerprint) = (false, Some(report.fingerprint));
-        report = ControlClient::connect(&args.show.state.dir())?.purge(request)?;
+        report = args.show.call(&request)?;
     }
     if args.path.is_none() && report.purges.is_empty() {
-        return out.line(format_args!("volume {} has no purges", report.volume));
+        return print_line(format!("volume {} has no purges", report.volume));
     }
-    print_progress(&mut out, &report)
+    print_progress(&report)
 }
 
-fn format_time(seconds: u64) -> String {
-    time(i64::try_from(seconds).unwrap_or(i64::MAX))
-}
-
-fn print_selection(out: &mut CommandOutput, report: &PurgeReport) -> CommandResult<()> {
-    let row = |it: &PurgeVersionReport| {
-        let note = if it.current {
-            "current: the file goes too"
-        } else {
-            ""
-        };
-        vec![
-            it.path.to_string(),
-            format_time(it.time),
-            size(it.bytes),
-            short_id(&it.blob),
-            note.to_owned(),
-        ]
-    };
-    let rows: Vec<_> = report.versions.iter().map(row).collect();
-    out.table(&["PATH", "WRITTEN", "SIZE", "BLOB", ""], &rows)?;
-    if report.total > rows.len() as u64 {
-        out.line(format_args!(
-            "and {} earlier versions",
-            report.total - rows.len() as u64
-        ))?;
-    }
+fn print_selection(report: &PurgeReport) -> CommandResult<()> {
+    TextTable::new(&report.versions)
+        .column("PATH", |it| &it.path)
+        .column("WRITTEN", |it| format_time(it.time))
+        .column("SIZE", |it| size(it.bytes))
+        .column("BLOB", |it| short_id(&it.blob))
+        .optional("", |it| it.current.then_some("current: the file goes too"))
+        .print()?;
+    let omitted = report.total.saturating_sub(report.versions.len() as u64);
+    print_omitted(omitted, "earlier versions")?;
     for other in &report.other_paths {
         let mut place = match &other.ref_name {
             Some(name) => format!("in {name} and in the history"),
@@ -123,116 +106,76 @@ fn print_selection(out: &mut CommandOutput, report: &PurgeReport) -> CommandResu
         if other.files > 1 {
             place = format!("{} files {place}", other.files);
         }
-        let line = format!("loses this content too: {} ({place})", other.path);
-        out.line(sanitize(&line))?;
+        print_line(format!("loses this content too: {} ({place})", other.path))?;
     }
     for path in &report.kept_paths {
-        out.line(format_args!(
-            "stays, because it is current: {}",
-            sanitize(&path.to_string())
-        ))?;
+        print_line(format!("stays, because it is current: {path}"))?;
     }
     if !report.rewritten_refs.is_empty() {
-        let (count, refs) = (
-            report.rewritten_commits,
-            sanitize(&report.rewritten_refs.join(", ")),
-        );
-        out.line(format_args!(
+        let (count, refs) = (report.rewritten_commits, report.rewritten_refs.join(", "));
+        print_line(format!(
             "commits that get new ids: {count}, in {refs}. Replace existing clones"
         ))?;
     }
     Ok(())
 }
 
-fn confirm() -> CommandResult<()> {
-    let _ = write!(
-        io::stderr(),
-        "Remove this content from every node, for good? [y/N] "
-    );
-    let mut answer = String::new();
-    let _ = io::stdin().lock().read_line(&mut answer);
-    if matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
-        return Ok(());
-    }
-    if !answer.ends_with('\n') {
-        let _ = writeln!(io::stderr());
-    }
-    Err(CommandError::failed("nothing was purged").hint("answer y, or add --yes"))
-}
-
-fn print_progress(out: &mut CommandOutput, report: &PurgeReport) -> CommandResult<()> {
+fn print_progress(report: &PurgeReport) -> CommandResult<()> {
     let mut rows = Vec::new();
-    for (purge, node) in report
-        .purges
-        .iter()
-        .flat_map(|it| it.nodes.iter().map(move |node| (it, node)))
-    {
-        let state = match node.state.as_str() {
+    for purge in &report.purges {
+        rows.extend(purge.nodes.iter().map(|node| (purge, node)));
+    }
+    TextTable::new(&rows)
+        .column("PURGED", |(purge, _)| &purge.path)
+        .column("TIME", |(purge, _)| format_time(purge.time))
+        .column("NODE", |(_, node)| &node.name)
+        .column("STATE", |(_, node)| match node.state.as_str() {
             "away" => "away: does it when it returns, unless it has already",
             "in-use" => "waits until programs close the file",
             "held" => "held: content stays, see below",
             other => other,
-        };
-        rows.push(vec![
-            purge.path.to_string(),
-            format_time(purge.time),
-            node.name.clone(),
-            state.to_owned(),
-        ]);
-    }
-    out.table(&["PURGED", "TIME", "NODE", "STATE"], &rows)?;
-    let mut purges = report.purges.iter();
-    purges.try_for_each(|purge| print_unlisted(out, &report.volume, purge))
+        })
+        .print()?;
+    (report.purges.iter()).try_for_each(|purge| print_unlisted(&report.volume, purge))
 }
 
 /// Prints what a purge met without having listed it, and the commands that end a hold.
-fn print_unlisted(out: &mut CommandOutput, volume: &str, purge: &ListedPurge) -> CommandResult<()> {
+fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
     if purge.unlisted.is_empty() {
         return Ok(());
     }
     let path = sanitize(&purge.path.for_shell());
-    out.line(format_args!("\nThe purge of {path} did not list:"))?;
-    let mut rows = Vec::new();
-    for it in &purge.unlisted {
-        let name = match (&it.path, &it.object) {
-            (Some(path), _) => path.to_string(),
-            (None, id) => format!("object {}", id.as_deref().unwrap_or_default()),
-        };
-        let state = match it.state.as_str() {
+    print_raw(format!("\nThe purge of {path} did not list:"))?;
+    TextTable::new(&purge.unlisted)
+        .column("PATH", |it| match &it.path {
+            Some(path) => path.to_string(),
+            None => format!("object {}", it.object.as_deref().unwrap_or_default()),
+        })
+        .column("SIZE", |it| size(it.bytes))
+        .column("BLOB", |it| short_id(&it.blob))
+        .optional("FOUND ON", |it| it.node.as_ref())
+        .column("", |it| match it.state.as_str() {
             "held" => "stays",
             "accepted" => "stays, accepted",
             other => other,
-        };
-        let node = it.node.clone().unwrap_or_default();
-        rows.push(vec![
-            name,
-            size(it.bytes),
-            short_id(&it.blob),
-            node,
-            state.to_owned(),
-        ]);
-    }
-    out.table(&["PATH", "SIZE", "BLOB", "FOUND ON", ""], &rows)?;
-    if purge.unlisted_total > rows.len() as u64 {
-        out.line(format_args!(
-            "and {} more",
-            purge.unlisted_total - rows.len() as u64
-        ))?;
-    }
+        })
+        .print()?;
+    let listed = purge.unlisted.len() as u64;
+    print_omitted(purge.unlisted_total.saturating_sub(listed), "more")?;
     let held = || purge.unlisted.iter().filter(|it| it.state == "held");
     if held().any(|it| it.path.is_some()) {
-        out.line(format_args!(
+        print_line(format!(
             "To remove what stays, edit or delete those files and run: \
              cellfs purge {path} --before 0s --volume {volume}"
         ))?;
     }
     if held().any(|it| it.object.is_some()) {
-        out.line(format_args!(
+        print_line(format!(
             "To remove an object: cellfs object rm ID --volume {volume}"
         ))?;
     }
     if held().next().is_some() {
-        out.line(format_args!(
+        print_line(format!(
             "To keep what stays: cellfs purge {path} --accept --volume {volume}"
         ))?;
     }

@@ -1,18 +1,19 @@
 //! The command `cellfs retention`.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 
-use clap::Args as Group;
+use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CommandOutput, sanitize, time};
-use super::screen::size;
+use super::output::{
+    TextTable, confirm, format_time, or_text, print_json, print_line, print_names, size,
+};
 use crate::base::duration;
+use crate::base::readable::format_count;
 use crate::base::retention_policy::RetentionPolicy;
-use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
-    KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
+    KeptContent, PolicyChange, PolicyLoss, RetentionCommand, RetentionReport,
 };
 
 const WHOLE_POLICY: &str =
@@ -20,7 +21,7 @@ const WHOLE_POLICY: &str =
 For example, --keep-daily 7 alone expires every old version of today.
 On a terminal, the command asks before it expires content that the current policy keeps.";
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 #[command(after_help = WHOLE_POLICY)]
 pub(super) struct RetentionArgs {
     /// Keep every version of this last period, such as 30d, 12h or "1 month"
@@ -80,45 +81,39 @@ impl RetentionArgs {
 }
 
 pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
-    let request = RetentionRequest {
+    let request = RetentionCommand {
         volume: args.volume.name()?,
         change: args.change(),
         history: args.history.then(|| args.history_of.clone()),
         dry_run: args.dry_run,
     };
-    // Each request has its own connection, because the node closes one that stays idle.
-    let send = |request| ControlClient::connect(&args.show.state.dir())?.retention(request);
+
     let may_expire = matches!(request.change, Some(PolicyChange::Set(_))) && !args.dry_run;
     if may_expire && !args.yes && io::stdin().is_terminal() {
-        let trial = RetentionRequest {
+        let trial = RetentionCommand {
             dry_run: true,
             ..request.clone()
         };
-        confirm_loss(&send(trial)?)?;
+        confirm_loss(&args.show.call(&trial)?)?;
     }
-    let report = send(request)?;
+    let report = args.show.call(&request)?;
     match args.show.json {
-        true => CommandOutput::new().json(None, &report),
+        true => print_json(&report),
         false => print_report(&report),
     }
 }
 
 fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+    format_count(number, noun, &format!("{noun}s"))
 }
 
 /// Lists what a change of the policy expires, if anything.
 fn describe_loss(loss: &PolicyLoss) -> Option<String> {
     let (versions, bytes) = (count(loss.versions, "old version"), size(loss.bytes));
-    let refs = format!(
-        "{} of history on other branches and tags",
-        size(loss.ref_bytes)
-    );
+    let versions = format!("{versions} of large files ({bytes})");
+    let refs = size(loss.ref_bytes) + " of history on other branches and tags";
     let parts = [
-        (
-            loss.versions,
-            format!("{versions} of large files ({bytes})"),
-        ),
+        (loss.versions, versions),
         (loss.commits, count(loss.commits, "commit")),
         (loss.snapshots, count(loss.snapshots, "snapshot")),
         (loss.ref_bytes, refs),
@@ -140,68 +135,52 @@ fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
     let Some(loss) = describe_loss(&loss) else {
         return Ok(());
     };
-    let _ = write!(
-        io::stderr(),
+    let question = format!(
         "The new policy of volume {} expires content that the current policy keeps: {loss}.\n\
          Omitted flags keep nothing, and every node deletes expired content for good.\n\
-         Set the policy? [y/N] ",
+         Set the policy?",
         trial.volume
     );
-    let mut answer = String::new();
-    let _ = io::stdin().read_line(&mut answer);
-    if matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+    if confirm(&question) {
         return Ok(());
-    }
-    if !answer.ends_with('\n') {
-        let _ = writeln!(io::stderr());
     }
     Err(CommandError::failed("the policy was not changed").hint("answer y, or add --yes"))
 }
 
 fn print_report(report: &RetentionReport) -> CommandResult<()> {
-    let mut out = CommandOutput::new();
     let mut policy = (report.policy).map_or_else(|| "--keep-all".to_owned(), |it| it.to_string());
     if let Some(history) = &report.history {
         policy += " --history";
-        policy.extend(
-            history
-                .refs
-                .iter()
-                .map(|it| format!(" --history-of '{}'", sanitize(it))),
-        );
+        for pattern in &history.refs {
+            policy += &format!(" --history-of '{pattern}'");
+        }
     }
-    let note = match report.dry_run {
-        true => " (dry run, not set)",
-        false => "",
-    };
-    out.line(format_args!("volume {}: {policy}{note}", report.volume))?;
+    let note = or_text(report.dry_run.then_some(" (dry run, not set)"), "");
+    print_line(format!("volume {}: {policy}{note}", report.volume))?;
     if let Some(loss) = report.loss.as_ref().and_then(describe_loss) {
-        out.line(match report.dry_run {
+        print_line(match report.dry_run {
             true => format!("would expire content that the current policy keeps: {loss}"),
             false => format!("expires content that the previous policy kept: {loss}"),
         })?;
     }
     let row = |kept: &KeptContent| {
         let node = kept.node.as_deref().unwrap_or_default();
-        vec![
-            format!("{} {node}", kept.description).trim_end().to_owned(),
-            kept.amount.versions.to_string(),
-            size(kept.amount.bytes),
-        ]
+        let what = format!("{} {node}", kept.description).trim_end().to_owned();
+        (what, Some(kept.amount.versions), kept.amount.bytes)
     };
     let mut rows: Vec<_> = report.kept.iter().map(row).collect();
     if let Some(history) = &report.history {
-        let kept = format!(
-            "commits and small files, with {} snapshots",
-            history.snapshots
-        );
-        rows.push(vec![kept, history.commits.to_string(), size(history.bytes)]);
+        let snapshots = history.snapshots;
+        let kept = format!("commits and small files, with {snapshots} snapshots");
+        rows.push((kept, Some(history.commits), history.bytes));
         let refs = "commits that only other branches and tags need".to_owned();
-        rows.extend(
-            (history.ref_bytes > 0).then(|| vec![refs, String::new(), size(history.ref_bytes)]),
-        );
+        rows.extend((history.ref_bytes > 0).then_some((refs, None, history.ref_bytes)));
     }
-    out.table(&["KEPT ON THIS NODE", "VERSIONS", "SIZE"], &rows)?;
+    TextTable::new(&rows)
+        .column("KEPT ON THIS NODE", |(what, ..)| what)
+        .optional("VERSIONS", |(_, versions, _)| *versions)
+        .column("SIZE", |(.., bytes)| size(*bytes))
+        .print()?;
     let (versions, bytes) = (report.expired.versions, size(report.expired.bytes));
     let mut parts = Vec::from_iter(
         (versions > 0).then(|| format!("{bytes} in {}", count(versions, "version"))),
@@ -211,23 +190,20 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
         parts.push(format!("about {bytes} in {}", count(commits, "commit")));
     }
     let amount = parts.join(" and ");
-    out.line(match (parts.is_empty(), report.dry_run) {
+    print_line(match (parts.is_empty(), report.dry_run) {
         (true, _) => "nothing to free".to_owned(),
         (_, true) => format!("would free {amount}"),
         (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs gc"),
     })?;
     if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
-        let from = time(i64::try_from(from).unwrap_or(i64::MAX));
-        out.line(format_args!("the history is complete from {from}"))?;
-    }
-    for hold in report.history.iter().flat_map(|it| &it.held_by) {
-        out.line(sanitize(&hold.to_string()))?;
-    }
-    if !report.unreached.is_empty() {
-        let names = sanitize(&report.unreached.join(", "));
-        out.line(format_args!(
-            "these members get the policy when they connect: {names}"
+        print_line(format!(
+            "the history is complete from {}",
+            format_time(from)
         ))?;
     }
-    Ok(())
+    for hold in report.history.iter().flat_map(|it| &it.held_by) {
+        print_line(hold)?;
+    }
+    let title = "these members get the policy when they connect";
+    print_names(title, &report.unreached)
 }

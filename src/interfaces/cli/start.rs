@@ -5,14 +5,19 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::args::{DETACHED, NodeArgs};
-use super::screen::{StartupScreen, print_ready_info};
-use super::{ProcessContext, folder, logging, mount_point};
+use clap::Args;
+
+use super::configuration::NodeArgs;
+use super::output::print_note;
+use super::paths::lexical;
+use super::startup_screen::{StartupScreen, print_ready_info};
+use super::{logging, mount_point};
 use crate::base::config::NodeOptions;
+use crate::base::pasted;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::{StateLock, StateLockError};
@@ -20,12 +25,68 @@ use crate::control::readiness::{
     ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
 };
 use crate::control::restart::takes_over;
-use crate::control::wire::AttachRequest;
+use crate::control::wire::{AttachCommand, ReconnectCommand, StatusCommand};
+
+/// The flag marking a child process as the background node.
+const DETACHED: &str = "--detached";
 
 /// A larger log is rotated when a node starts.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
-pub(super) fn start(
+/// Runs a node with validated options.
+///
+/// Blocks until the node has shut down, after SIGTERM, SIGINT or a request. Calls
+/// [`ReadinessReporter::ready`] once the folder responds. The caller reports earlier errors to the
+/// starter.
+pub type NodeRunner<'a> = &'a dyn Fn(NodeOptions, ReadinessReporter) -> CommandResult<()>;
+
+/// Builds the command that starts a background node with the given arguments.
+pub type RespawnFn<'a> = &'a dyn Fn(&[OsString]) -> io::Result<Command>;
+
+/// The process-level inputs available to commands.
+#[derive(Clone, Copy)]
+pub(super) struct ProcessContext<'a> {
+    pub(super) args: &'a [OsString],
+    pub(super) daemon: NodeRunner<'a>,
+    pub(super) respawn: RespawnFn<'a>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct MountArgs {
+    /// Existing directory to mount on
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other, level=N|quorum|all
+    #[arg(short = 'o', long, value_name = "LIST", help_heading = "Mounting")]
+    options: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ServeArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+pub(super) fn mount(args: MountArgs, process: ProcessContext<'_>) -> CommandResult<()> {
+    start(&args.node, Some(args.dir), &args.options, process).map_err(redact)
+}
+
+pub(super) fn serve(args: &ServeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
+    start(&args.node, None, &[], process).map_err(redact)
+}
+
+/// Removes tickets and tokens from a failure, which may quote a misplaced argument.
+pub(super) fn redact(failure: CommandError) -> CommandError {
+    CommandError {
+        what: pasted::redact(&failure.what),
+        hint: failure.hint.as_deref().map(pasted::redact),
+        ..failure
+    }
+}
+
+fn start(
     args: &NodeArgs,
     dir: Option<PathBuf>,
     mount: &[String],
@@ -38,42 +99,68 @@ pub(super) fn start(
         return run_after_restart(options, process);
     }
     if !options.join.is_empty() && !args.detached && !args.foreground {
-        let is_served = super::membership::reconnect_running_node(&options)?;
+        let is_served = reconnect_running_node(&options)?;
         // With `join` only in the configuration file, mounting twice is still an error.
-        if is_served && !args.join.is_empty() {
+        if is_served && !args.joining.join.is_empty() {
             return Ok(());
         }
     }
     if let Some(dir) = &options.dir {
         if mount_point::is_remount(mount) {
             options.mount.read_only |= options.read_only;
-            return mount_point::remount(&folder::canonical_mount_point(dir), options.mount);
+            return mount_point::remount(&mount_point::canonical_mount_point(dir), options.mount);
         }
-        let dir = folder::prepare(dir)?;
+        let dir = mount_point::prepare(dir)?;
         mount_point::check_state_stays_visible(&dir, &options.state)?;
         let volume = names_volume.then(|| options.volume.to_string());
         let warning = mount_point::hidden_files_warning(&dir, &options.state, volume.as_deref());
-        for text in warning.unwrap_or_default().lines().map(str::to_owned) {
-            StartupScreen::new().notify(&StartupEvent::Note { text });
-        }
+        warning.unwrap_or_default().lines().for_each(print_note);
         options.dir = Some(dir);
     }
     if args.detached {
-        return run_detached(options, args.yes.clone(), process);
+        return run_detached(options, args.joining.yes.clone(), process);
     }
     if let Some(client) = ControlClient::try_connect(&options.state)? {
-        if args.before_accept.is_some() && options.dir.is_some() && !args.foreground {
-            super::membership::print_note(
+        if args.network.before_accept.is_some() && options.dir.is_some() && !args.foreground {
+            print_note(
                 "--before-accept applies when a node starts; the running node keeps its setting",
             );
         }
         return attach_to_running(client, options, names_volume, args.foreground);
     }
     if args.foreground {
-        run_in_foreground(options, args.yes.clone(), process)
+        run_in_foreground(options, args.joining.yes.clone(), process)
     } else {
         spawn_background(&options, process)
     }
+}
+
+/// Passes `--join` to the running node, if there is one.
+///
+/// Returns true if that node also serves the requested folder, so nothing is left to start.
+fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
+    let Some(mut client) = ControlClient::try_connect(&options.state)? else {
+        return Ok(false);
+    };
+    let join = options.join.clone();
+    match client.call(&ReconnectCommand { join }) {
+        Ok(notes) => notes.iter().for_each(print_note),
+        Err(failure) if failure.code == CommandExitCode::Usage => {
+            print_note(
+                "the running node is too old to use --join; upgrade it with `cellfs restart`",
+            );
+            return Ok(false);
+        }
+        Err(failure) => return Err(failure),
+    }
+    let Some(dir) = &options.dir else {
+        return Ok(true);
+    };
+    let dir = dir.canonicalize().unwrap_or_else(|_| lexical(dir));
+    let mounts = client.call(&StatusCommand)?.mounts;
+    Ok(mounts
+        .iter()
+        .any(|m| m.dir == dir && m.volume == options.volume.as_str()))
 }
 
 /// Asks the running node to mount an additional folder.
@@ -91,7 +178,7 @@ fn attach_to_running(
             return Err(StateLockError::InUse { dir, pid }.into());
         }
     };
-    let ready = client.attach(AttachRequest {
+    let ready = client.call(&AttachCommand {
         dir,
         volume: names_volume.then_some(options.volume),
         read_only: options.read_only,
@@ -101,6 +188,19 @@ fn attach_to_running(
     print_ready_info(&ready)
 }
 
+/// Converts a panic into an error with the exit code for bugs.
+pub(super) fn catch_panic(run: impl FnOnce() -> CommandResult<()>) -> CommandResult<()> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let said = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("no message");
+        Err(CommandError::bug(format!("a bug in cellfs: {said}"))
+            .hint("please report it, with the log or the output above"))
+    })
+}
+
 /// Runs the node in the current process and reports a failed start to the starter.
 fn run(
     options: NodeOptions,
@@ -108,8 +208,8 @@ fn run(
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     crate::base::descriptors::raise_limit();
-    let run = || process.daemon.run(options, readiness.clone());
-    let done = super::catch_panic(run);
+    let run = || (process.daemon)(options, readiness.clone());
+    let done = catch_panic(run);
     match &done {
         Ok(()) => readiness.failed(CommandError::failed("the node ended before it was ready")),
         Err(failure) => {
@@ -253,14 +353,9 @@ fn early_exit_error(child: &mut Child, state: &Path) -> CommandError {
         || "it closed the startup socket".to_owned(),
         |s| s.to_string(),
     );
-    let code = match wait_for_exit(child, Duration::ZERO).and_then(|s| s.code()) {
-        Some(n) => u8::try_from(n)
-            .ok()
-            .map(CommandExitCode::from)
-            .filter(|c| *c != CommandExitCode::Ok)
-            .unwrap_or(CommandExitCode::Failed),
-        None => CommandExitCode::Failed,
-    };
+    let code = wait_for_exit(child, Duration::ZERO).and_then(|s| s.code());
+    let code = code.and_then(|n| u8::try_from(n).ok()).filter(|n| *n != 0);
+    let code = code.map_or(CommandExitCode::Failed, CommandExitCode::from);
     CommandError::new(code, format!("the node ended before it was ready ({how})"))
         .hint(log_hint(state))
 }

@@ -3,23 +3,23 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use clap::{Args as Group, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::membership::print_note;
-use super::output::{CommandOutput, time};
+use super::output::{
+    TextTable, format_time, or_text, print_json, print_json_list, print_line, print_note,
+};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::duration;
 use crate::base::path::VolumePath;
-use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
-    ControlRequest, NewTokenRequest, TokenRequest, TokenResponse, TokenSummary,
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenResponse, TokenSummary,
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum TokenCommand {
+pub(super) enum TokenSubcommand {
     /// Create a token for HTTP, git and git-lfs on all nodes, and print it once
     Create(NewTokenArgs),
     /// List the tokens, without their secrets
@@ -33,7 +33,7 @@ pub(super) enum TokenCommand {
     },
 }
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct NewTokenArgs {
     /// A name for the token, shown as the author of its writes
     name: String,
@@ -63,7 +63,7 @@ enum AccessRightsArg {
 }
 
 impl NewTokenArgs {
-    fn to_request(&self) -> CommandResult<NewTokenRequest> {
+    fn to_command(&self) -> CommandResult<NewTokenCommand> {
         AccessGrant::check_name(&self.name).map_err(CommandError::usage)?;
         let volume = self.volume.name()?;
         if self.all_volumes && volume.is_some() {
@@ -82,7 +82,7 @@ impl NewTokenArgs {
             CommandError::usage(format!("--expires {}: {why}", self.expires))
                 .hint("for example: --expires 30d, --expires never")
         })?;
-        Ok(NewTokenRequest {
+        Ok(NewTokenCommand {
             name: self.name.clone(),
             rights: match self.rights {
                 AccessRightsArg::Read => AccessRights::Read,
@@ -97,16 +97,12 @@ impl NewTokenArgs {
     }
 }
 
-pub(super) fn run(command: TokenCommand) -> CommandResult<()> {
+pub(super) fn run(command: TokenSubcommand) -> CommandResult<()> {
     match command {
-        TokenCommand::Create(args) => create(&args),
-        TokenCommand::List(show) => list(&show),
-        TokenCommand::Revoke { name, show } => revoke(name, &show),
+        TokenSubcommand::Create(args) => create(&args),
+        TokenSubcommand::List(show) => list(&show),
+        TokenSubcommand::Revoke { name, show } => revoke(name, &show),
     }
-}
-
-fn call(show: &OutputArgs, request: TokenRequest) -> CommandResult<TokenResponse> {
-    ControlClient::connect(&show.state.dir())?.call(ControlRequest::Token(request))
 }
 
 fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
@@ -115,11 +111,11 @@ fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
 }
 
 fn create(args: &NewTokenArgs) -> CommandResult<()> {
-    let response = call(&args.show, TokenRequest::Create(args.to_request()?))?;
+    let response = args.show.call(&args.to_command()?)?;
     let token = changed_token(&response)?;
     if response.is_scope_missing {
-        let [_, _, volume, path, ..] = columns(token);
-        print_note(&format!("volume {volume} has no {path} yet"));
+        let volume = or_text(token.volume.as_ref(), "*");
+        print_note(format!("volume {volume} has no /{} yet", token.path));
     }
     note_members(
         &response.unreached,
@@ -128,17 +124,15 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
     note_members(&response.outdated, "the token works there after an upgrade");
     if args.show.json {
         let mut value = json!(token);
-        if let Some(fields) = value.as_object_mut() {
-            fields.insert("token".to_owned(), json!(response.secret));
-            fields.insert("unreached".to_owned(), json!(response.unreached));
-        }
-        return CommandOutput::new().json(None, &value);
+        value["token"] = json!(response.secret);
+        value["unreached"] = json!(response.unreached);
+        return print_json(&value);
     }
-    CommandOutput::new().line(response.secret.unwrap_or_default())
+    print_line(response.secret.unwrap_or_default())
 }
 
 fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
-    let response = call(show, TokenRequest::Revoke { name })?;
+    let response = show.call(&RevokeTokenCommand { name })?;
     let name = &changed_token(&response)?.name;
     note_members(
         &response.unreached,
@@ -146,37 +140,31 @@ fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     );
     if show.json {
         let report = json!({ "name": name, "unreached": response.unreached });
-        return CommandOutput::new().json(None, &report);
+        return print_json(&report);
     }
-    CommandOutput::new().line(format_args!("revoked {name}"))
+    print_line(format!("revoked {name}"))
 }
 
 fn note_members(names: &[String], consequence: &str) {
     if !names.is_empty() {
-        print_note(&format!(
-            "not confirmed by {}: {consequence}",
-            names.join(", ")
-        ));
+        let names = names.join(", ");
+        print_note(format!("not confirmed by {names}: {consequence}"));
     }
 }
 
 fn list(show: &OutputArgs) -> CommandResult<()> {
-    let tokens = call(show, TokenRequest::List)?.tokens;
+    let tokens = show.call(&ListTokensCommand)?.tokens;
     if show.json {
-        return CommandOutput::new().json(Some("tokens"), &tokens);
+        return print_json_list("tokens", &tokens);
     }
-    let rows: Vec<_> = tokens.iter().map(|token| columns(token).into()).collect();
-    let headings = ["NAME", "RIGHTS", "VOLUME", "PATH", "EXPIRES", "STATE"];
-    CommandOutput::new().table(&headings, &rows)
-}
-
-fn columns(token: &TokenSummary) -> [String; 6] {
-    [
-        token.name.clone(),
-        format!("{:?}", token.rights).to_lowercase(),
-        token.volume.as_ref().map_or("*", |v| v.as_str()).to_owned(),
-        format!("/{}", token.path),
-        token.expires.map_or_else(|| "never".to_owned(), time),
-        token.state.clone(),
-    ]
+    TextTable::new(&tokens)
+        .column("NAME", |it| &it.name)
+        .column("RIGHTS", |it| format!("{:?}", it.rights).to_lowercase())
+        .column("VOLUME", |it| or_text(it.volume.as_ref(), "*"))
+        .column("PATH", |it| format!("/{}", it.path))
+        .column("EXPIRES", |it| {
+            or_text(it.expires.map(format_time), "never")
+        })
+        .column("STATE", |it| &it.state)
+        .print()
 }

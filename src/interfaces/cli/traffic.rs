@@ -1,17 +1,15 @@
 //! The commands `pause`, `resume` and `rate`, and the lines about transfers in `status`.
 
-use clap::Args as Group;
+use clap::Args;
 
 use super::args::OutputArgs;
-use super::output::CommandOutput;
-use super::screen::size;
+use super::output::{or_text, print_json, print_line, size};
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
 use crate::base::readable::format_count;
-use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{Backlog, ControlRequest, TrafficReport, TrafficRequest};
+use crate::control::wire::{Backlog, TrafficCommand, TrafficReport};
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct RateArgs {
     /// Most bytes per second to other nodes, for example 500K, or none
     #[arg(long, value_name = "SIZE", alias = "upload-rate")]
@@ -26,22 +24,19 @@ pub(super) struct RateArgs {
     show: OutputArgs,
 }
 
-pub(super) fn ask(
-    client: &mut ControlClient,
-    request: TrafficRequest,
-) -> CommandResult<TrafficReport> {
-    client.call(ControlRequest::Traffic(request))
+pub(super) fn pause(args: &OutputArgs) -> CommandResult<()> {
+    print_pause(&args.call(&TrafficCommand::Pause(true))?, args.json)
 }
 
-pub(super) fn set_paused(args: &OutputArgs, is_paused: bool) -> CommandResult<()> {
-    let mut client = ControlClient::connect(&args.state.dir())?;
-    let report = ask(&mut client, TrafficRequest::Pause(is_paused))?;
-    match (args.json, report.paused) {
-        (true, _) => CommandOutput::new().json(None, &report),
-        (false, true) => {
-            CommandOutput::new().line("paused: writes stay on this node until: cellfs resume")
-        }
-        (false, false) => CommandOutput::new().line("resumed"),
+pub(super) fn resume(args: &OutputArgs) -> CommandResult<()> {
+    print_pause(&args.call(&TrafficCommand::Pause(false))?, args.json)
+}
+
+fn print_pause(report: &TrafficReport, json: bool) -> CommandResult<()> {
+    match (json, report.paused) {
+        (true, _) => print_json(report),
+        (false, true) => print_line("paused: writes stay on this node until: cellfs resume"),
+        (false, false) => print_line("resumed"),
     }
 }
 
@@ -50,24 +45,22 @@ pub(super) fn rate(args: &RateArgs) -> CommandResult<()> {
         let limit = text.as_deref().map(parse_rate_limit).transpose();
         limit.map_err(|why| CommandError::usage(format!("{flag}: {why}")))
     };
-    let (upload, download) = (
-        parse("--upload", &args.upload)?,
-        parse("--download", &args.download)?,
-    );
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let old = ask(&mut client, TrafficRequest::Settings)?.limits;
+    let upload = parse("--upload", &args.upload)?;
+    let download = parse("--download", &args.download)?;
+    let mut client = args.show.connect()?;
+    let mut report = client.call(&TrafficCommand::Settings)?;
+    let old = report.limits;
     let limits = RateLimits {
         upload: upload.unwrap_or(old.upload),
         download: download.unwrap_or(old.download),
         limit_local: args.limit_local.unwrap_or(old.limit_local),
     };
-    let report = match limits == old {
-        true => ask(&mut client, TrafficRequest::Settings)?,
-        false => ask(&mut client, TrafficRequest::Limit(limits))?,
-    };
+    if limits != old {
+        report = client.call(&TrafficCommand::Limit(limits))?;
+    }
     match args.show.json {
-        true => CommandOutput::new().json(None, &report),
-        false => CommandOutput::new().line(describe_limits(report.limits)),
+        true => print_json(&report),
+        false => print_line(describe_limits(report.limits)),
     }
 }
 
@@ -83,25 +76,19 @@ pub(super) fn describe_limits(limits: RateLimits) -> String {
 }
 
 /// Describes what a node lacks, such as `12.0 MB, 2.0 MB/s, 6 s left`.
-pub(super) fn describe_backlog(backlog: &Backlog) -> String {
+fn describe_backlog(backlog: &Backlog) -> String {
     let mut text = match backlog.bytes_left {
         0 => "the latest changes".to_owned(),
         bytes if backlog.more_may_follow => format!("{} or more", size(bytes)),
         bytes => size(bytes),
     };
     if backlog.files_waiting > 0 {
-        text += &format!(
-            " and {}",
-            format_count(backlog.files_waiting, "more file", "more files")
-        );
+        let files = format_count(backlog.files_waiting, "more file", "more files");
+        text += &format!(" and {files}");
     }
     if backlog.rate > 0 && backlog.bytes_left > 0 {
         let seconds = backlog.bytes_left.div_ceil(backlog.rate);
-        let bound = if backlog.more_may_follow {
-            "at least "
-        } else {
-            ""
-        };
+        let bound = or_text(backlog.more_may_follow.then_some("at least "), "");
         text += &format!(", {}/s, {bound}{seconds} s left", size(backlog.rate));
     }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));

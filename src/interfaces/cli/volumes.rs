@@ -1,116 +1,123 @@
-//! The commands of `cellfs volume`.
+//! The commands of `cellfs volume`, and `cellfs url`.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
-use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CommandOutput, sanitize};
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::output::{TextTable, print_json, print_json_list, print_line};
 use crate::base::id::VolumeName;
-use crate::control::client::ControlClient;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{
-    ControlRequest, DefaultBranchRequest, PlacementRequest, VolumeHostsReport, VolumeSummary,
+    CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand, UrlCommand,
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum VolumeCommand {
+pub(super) enum VolumeSubcommand {
     /// List the volumes with their default branches
     List(OutputArgs),
     /// Create a volume, or change which nodes store it
-    Create {
-        /// The volume's name
-        name: VolumeName,
-        /// The nodes that store the volume: names, ids and tag:TAG, or all [default: all]
-        #[arg(long, value_name = "LIST", value_delimiter = ',')]
-        nodes: Vec<String>,
-        /// Do not let other nodes mount the volume
-        #[arg(long, requires = "nodes")]
-        private: bool,
-        #[command(flatten)]
-        show: OutputArgs,
-    },
+    Create(NewVolumeArgs),
     /// Print or change the branch that the folder shows on every node
-    Default {
-        /// The new default branch; the previous one stays as an ordinary branch
-        branch: Option<String>,
-        #[command(flatten)]
-        volume: VolumeArgs,
-        #[command(flatten)]
-        show: OutputArgs,
-    },
+    Default(DefaultBranchArgs),
 }
 
-pub(super) fn run(command: VolumeCommand) -> CommandResult<()> {
+pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
     match command {
-        VolumeCommand::List(show) => list_volumes(&show),
-        VolumeCommand::Create {
-            name,
-            nodes,
-            private,
-            show,
-        } => {
-            let request = PlacementRequest::CreateVolume {
-                name,
-                nodes,
-                private,
-            };
-            let report: VolumeHostsReport =
-                ControlClient::connect(&show.state.dir())?.placement(request)?;
-            if show.json {
-                return CommandOutput::new().json(None, &report);
-            }
-            let hosts = match report.nodes.is_empty() {
-                true => "no node yet; give one the tag with: cellfs tags --set TAG".to_owned(),
-                false => report.nodes.join(", "),
-            };
-            CommandOutput::new().line(sanitize(&format!(
-                "volume {} is stored on {hosts}",
-                report.name
-            )))
-        }
-        VolumeCommand::Default {
-            branch,
-            volume,
-            show,
-        } => {
-            let request = DefaultBranchRequest {
-                volume: volume.name()?,
-                branch,
-            };
-            let summary = ControlClient::connect(&show.state.dir())?.default_branch(request)?;
-            if show.json {
-                return CommandOutput::new().json(None, &summary);
-            }
-            CommandOutput::new().line(sanitize(&summary.default_branch.unwrap_or_default()))
-        }
+        VolumeSubcommand::List(show) => list(&show),
+        VolumeSubcommand::Create(args) => create(args),
+        VolumeSubcommand::Default(args) => default_branch(args),
     }
 }
 
-fn list_volumes(show: &OutputArgs) -> CommandResult<()> {
-    let volumes: Vec<VolumeSummary> =
-        ControlClient::connect(&show.state.dir())?.call(ControlRequest::Volumes)?;
+fn list(show: &OutputArgs) -> CommandResult<()> {
+    let volumes = show.call(&ListVolumesCommand)?;
     if show.json {
-        return CommandOutput::new().json(Some("volumes"), &volumes);
+        return print_json_list("volumes", &volumes);
     }
-    let row = |volume: VolumeSummary| {
-        let missing = if volume.default_branch.is_some() {
-            "empty"
-        } else {
-            "not here"
-        };
-        let commit = format!("{:.12}", volume.view.as_deref().unwrap_or(missing));
-        vec![
-            volume.name,
-            volume.default_branch.unwrap_or_default(),
-            volume.error.unwrap_or(commit),
-            volume
-                .nodes
-                .map(|names| match names.is_empty() {
-                    true => "stored on no node".to_owned(),
-                    false => format!("stored on {}", names.join(", ")),
-                })
-                .unwrap_or_default(),
-        ]
+    let describe_hosts = |names: &[String]| match names.is_empty() {
+        true => "stored on no node".to_owned(),
+        false => format!("stored on {}", names.join(", ")),
     };
-    let rows: Vec<_> = volumes.into_iter().map(row).collect();
-    CommandOutput::new().table(&["VOLUME", "DEFAULT BRANCH", "VIEW", ""], &rows)
+    TextTable::new(&volumes)
+        .column("VOLUME", |it| &it.name)
+        .optional("DEFAULT BRANCH", |it| it.default_branch.as_ref())
+        .column("VIEW", |it| match (&it.error, &it.view) {
+            (Some(error), _) => error.clone(),
+            (None, Some(view)) => format!("{view:.12}"),
+            (None, None) if it.default_branch.is_some() => "empty".to_owned(),
+            (None, None) => "not here".to_owned(),
+        })
+        .optional("", |it| it.nodes.as_deref().map(describe_hosts))
+        .print()
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NewVolumeArgs {
+    /// The volume's name
+    name: VolumeName,
+    /// The nodes that store the volume: names, ids and tag:TAG, or all [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// Do not let other nodes mount the volume
+    #[arg(long, requires = "nodes")]
+    private: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn create(args: NewVolumeArgs) -> CommandResult<()> {
+    let report = args.show.call(&CreateVolumeCommand {
+        name: args.name,
+        nodes: args.nodes,
+        private: args.private,
+    })?;
+    if args.show.json {
+        return print_json(&report);
+    }
+    let hosts = match report.nodes.is_empty() {
+        true => "no node yet; give one the tag with: cellfs tags --set TAG".to_owned(),
+        false => report.nodes.join(", "),
+    };
+    print_line(format!("volume {} is stored on {hosts}", report.name))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DefaultBranchArgs {
+    /// The new default branch; the previous one stays as an ordinary branch
+    branch: Option<String>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn default_branch(args: DefaultBranchArgs) -> CommandResult<()> {
+    let (volume, branch) = (args.volume.name()?, args.branch);
+    let summary = args.show.call(&DefaultBranchCommand { volume, branch })?;
+    match args.show.json {
+        true => print_json(&summary),
+        false => print_line(summary.default_branch.unwrap_or_default()),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct UrlArgs {
+    /// Include a token that allows pushing
+    #[arg(long)]
+    write: bool,
+    /// Host for the URL, with an optional port [default: the --listen address; for a wildcard
+    /// address 127.0.0.1, or with TLS or --plain-http the first address advertised to peers]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    host: Option<String>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+pub(super) fn url(args: UrlArgs) -> CommandResult<()> {
+    print_line(args.state.connect()?.call(&UrlCommand {
+        volume: args.volume.name()?,
+        write: args.write,
+        host: args.host,
+    })?)
 }

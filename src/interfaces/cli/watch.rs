@@ -10,18 +10,16 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use clap::Args;
-use serde::de::DeserializeOwned;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::history::resolve_path;
-use super::output::{CommandOutput, sanitize, time};
+use super::output::{byte_size, format_time, print_note, print_raw, sanitize, short_id};
 use super::paths::{lexical, quoted};
-use super::show::{byte_size, short_id};
+use super::volume_paths::resolve_path;
 use crate::base::process_group::OwnedProcessGroup;
 use crate::base::{durable, duration, text_file};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{CellEvent, ControlRequest, EventDetail, EventPage, EventQuery};
+use crate::control::wire::{CellEvent, EventDetail, EventQuery, StatusCommand};
 
 /// How long one request waits for an event.
 const WAIT_S: u64 = 100;
@@ -62,8 +60,7 @@ pub(super) struct WatchArgs {
 }
 
 pub(super) fn run(args: &WatchArgs) -> CommandResult<()> {
-    let state = args.show.state.dir();
-    let mut client = ControlClient::connect(&state)?;
+    let mut client = args.show.connect()?;
     let mut query = EventQuery {
         members: args.members,
         since: args.since.clone(),
@@ -85,10 +82,9 @@ pub(super) fn run(args: &WatchArgs) -> CommandResult<()> {
         None => Ok(()),
     };
     loop {
-        let request = ControlRequest::Events(query.clone());
-        let page: EventPage = call_when_running(&state, &request, !args.once)?;
+        let page = call_when_running(&args.show, &query, !args.once)?;
         if query.since.is_none() && !args.once {
-            note(format_args!("watching from cursor {}", page.cursor));
+            print_note(format!("watching from cursor {}", page.cursor));
         }
         let mut saved = query.since.as_ref();
         for event in &page.events {
@@ -107,10 +103,6 @@ pub(super) fn run(args: &WatchArgs) -> CommandResult<()> {
     }
 }
 
-fn note(text: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{text}");
-}
-
 fn cursor_file_error(file: &Path, error: &io::Error) -> CommandError {
     CommandError::failed(format!("the cursor file {}: {error}", quoted(file)))
 }
@@ -119,7 +111,7 @@ fn load_cursor(client: &mut ControlClient, file: &Path) -> CommandResult<Option<
     let file = lexical(file);
     let dir = file.parent().unwrap_or(&file).canonicalize();
     let dir = dir.map_err(|error| cursor_file_error(&file, &error))?;
-    let mounts = client.status()?.mounts;
+    let mounts = client.call(&StatusCommand)?.mounts;
     if mounts.iter().any(|mount| dir.starts_with(&mount.dir)) {
         let what = "the cursor file is in a mounted folder, where saving it would cause an event";
         return Err(CommandError::usage(what).hint("choose a --cursor-file outside the folder"));
@@ -133,17 +125,17 @@ fn load_cursor(client: &mut ControlClient, file: &Path) -> CommandResult<Option<
 
 /// Asks on a new connection, because the node closes one that idles while a command runs.
 /// With `may_wait`, waits for a node that has stopped.
-pub(super) fn call_when_running<T: DeserializeOwned>(
-    state: &Path,
-    request: &ControlRequest,
+pub(super) fn call_when_running<C: crate::control::Command<Stream = ()>>(
+    show: &OutputArgs,
+    command: &C,
     may_wait: bool,
-) -> CommandResult<T> {
+) -> CommandResult<C::Answer> {
     let mut is_waiting = false;
     loop {
-        match ControlClient::connect(state).and_then(|mut client| client.call(request.clone())) {
+        match show.call(command) {
             Err(failure) if may_wait && failure.code == CommandExitCode::Unreachable => {
                 if !std::mem::replace(&mut is_waiting, true) {
-                    note(format_args!("waiting for the node: {}", failure.what));
+                    print_note(format!("waiting for the node: {}", failure.what));
                 }
                 std::thread::sleep(RECONNECT_DELAY);
             }
@@ -158,7 +150,7 @@ fn handle_event(args: &WatchArgs, event: &CellEvent) -> CommandResult<()> {
         let mut pause_s = 1;
         while let Err(why) = run_command(script, event, &json, args.timeout) {
             let cursor = &event.cursor;
-            note(format_args!(
+            print_note(format!(
                 "the command failed for event {cursor}: {why}; trying again in {pause_s} s"
             ));
             std::thread::sleep(Duration::from_secs(pause_s));
@@ -166,8 +158,8 @@ fn handle_event(args: &WatchArgs, event: &CellEvent) -> CommandResult<()> {
         }
     }
     match (args.show.json, &args.exec) {
-        (true, _) => CommandOutput::new().line(json),
-        (false, None) => CommandOutput::new().line(describe(event)),
+        (true, _) => print_raw(json),
+        (false, None) => print_raw(describe(event)),
         (false, Some(_)) => Ok(()),
     }
 }
@@ -212,12 +204,8 @@ fn describe(event: &CellEvent) -> String {
         EventDetail::Version(version) => {
             let paths = version.paths.iter();
             lines.extend(paths.map(|path| format!("  {:<10} {}", path.change, path.path)));
-            lines.extend(
-                version
-                    .refs
-                    .iter()
-                    .map(|name| format!("  ref        {name}")),
-            );
+            let refs = version.refs.iter();
+            lines.extend(refs.map(|name| format!("  ref        {name}")));
             let old = version.old.as_deref().map(short_id).unwrap_or_default();
             let (volume, new, author) = (&version.volume, short_id(&version.new), &version.author);
             let subject = format!("{volume} {old}..{new} by {author} on {}", version.name);
@@ -237,18 +225,13 @@ fn describe(event: &CellEvent) -> String {
         | EventDetail::DiskOk(member) => {
             let mut words = vec![format!("{} ({})", member.name, short_id(&member.node))];
             words.extend(member.reason.clone());
-            words.extend(
-                member
-                    .state
-                    .iter()
-                    .flatten()
-                    .map(|(k, v)| format!("{k}={v}")),
-            );
+            let state = member.state.iter().flatten();
+            words.extend(state.map(|(key, value)| format!("{key}={value}")));
             words.extend(member.free_bytes.map(|n| format!("{} free", byte_size(n))));
             (words.join(" "), false)
         }
     };
-    let when = time(i64::try_from(event.time).unwrap_or(i64::MAX));
+    let when = format_time(event.time);
     let (cursor, kind) = (&event.cursor, event.detail.type_name());
     lines.insert(0, format!("{cursor}  {when}  {kind}  {subject}"));
     lines.extend(truncated.then(|| "  and more".to_owned()));

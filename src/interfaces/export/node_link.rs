@@ -18,7 +18,7 @@ use crate::base::path::VolumePath;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
-    ChunkReadRequest, ControlRequest, DefaultBranchRequest, ObjectQuery, PathRequest, SyncRequest,
+    ChunkReadCommand, DefaultBranchCommand, GetCommand, ObjectQuery, PathRequest, SyncCommand,
 };
 use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::manifest::PositionedChunk;
@@ -43,8 +43,8 @@ impl RunningNodeLink {
         let (dir, branch) = (state.to_owned(), None);
         let ask = move || {
             let client = ControlClient::try_connect(&dir)?;
-            let request = DefaultBranchRequest { volume, branch };
-            client.map(|mut it| it.default_branch(request)).transpose()
+            let request = DefaultBranchCommand { volume, branch };
+            client.map(|mut it| it.call(&request)).transpose()
         };
         std::thread::spawn(move || drop(sender.send(ask())));
         let answer = answer.recv_timeout(FIRST_ANSWER_TIMEOUT);
@@ -76,7 +76,7 @@ impl RunningNodeLink {
 
     /// Returns whether the node has committed all writes so far.
     pub(super) fn commit_writes(&self) -> bool {
-        let request = SyncRequest {
+        let request = SyncCommand {
             of: PathRequest {
                 volume: Some(self.volume.clone()),
                 path: VolumePath::default(),
@@ -86,26 +86,28 @@ impl RunningNodeLink {
                 timeout: COMMIT_TIMEOUT,
             },
         };
-        self.ask(|client| client.sync(request, |_| ())).is_ok()
+        self.ask(|client| client.call_with_progress(&request, |_| ()))
+            .is_ok()
     }
 
     /// Streams content by id. The caller must verify the content.
     pub(super) fn get(&self, id: Cid, to: &mut dyn Write) -> CommandResult<()> {
         let volume = Some(self.volume.clone());
-        self.ask(|client| client.get(ObjectQuery { volume, id }, to).map(drop))
+        let command = GetCommand(ObjectQuery { volume, id });
+        self.ask(|client| client.download(&command, to).map(drop))
     }
 
     /// Returns a verified chunk of the large file with the manifest head `head`.
     pub(super) fn read_chunk(&self, head: Oid, place: &PositionedChunk) -> CommandResult<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() < place.chunk.len as usize {
-            let request = ControlRequest::Chunk(ChunkReadRequest {
+            let request = ChunkReadCommand {
                 volume: self.volume.clone(),
                 manifest: head.to_string(),
                 offset: place.at + bytes.len() as u64,
                 waits_for_peers: !self.has_failed_to_fetch.get(),
-            });
-            let part: String = (self.ask(|client| client.call(request)))
+            };
+            let part = (self.ask(|client| client.call(&request)))
                 .inspect_err(|_| self.has_failed_to_fetch.set(true))?;
             if part.is_empty() {
                 break;

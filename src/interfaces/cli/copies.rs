@@ -1,26 +1,26 @@
 //! The commands `replicas`, `layout`, `drain` and `slot`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use clap::Args as Group;
+use clap::Args;
 
-use super::args::{OutputArgs, VolumeArgs};
-use super::departure::show_progress_during;
-use super::history::resolve_path;
-use super::membership::print_note;
-use super::output::{CommandOutput, sanitize};
-use super::show::short_id;
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::leave::show_progress_during;
+use super::output::{
+    TextTable, or_text, print_json, print_line, print_names, print_note, short_id,
+};
+use super::volume_paths::resolve_path;
 use crate::base::config::{parse_weight, parse_zone};
 use crate::base::copy_number::CopyNumber;
 use crate::base::duration;
 use crate::base::readable::{format_bytes, format_seconds};
-use crate::control::client::ControlClient;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{
-    LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode, SlotReport,
+    AwaitDrainCommand, ContentSlotCommand, FileTotal, LayoutChange, LayoutCommand, LayoutReport,
+    PathSlotCommand, PlannedNode,
 };
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct ReplicasArgs {
     /// The number of copies, from 1 to 16, or all for a copy on every node
     #[arg(value_name = "N")]
@@ -35,7 +35,7 @@ pub(super) struct ReplicasArgs {
     show: OutputArgs,
 }
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct LayoutArgs {
     /// The node to change, by name or id [default: this node]
     #[arg(long, value_name = "NODE")]
@@ -59,7 +59,7 @@ pub(super) struct LayoutArgs {
     show: OutputArgs,
 }
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct DrainArgs {
     /// The node's name, id or id prefix
     node: String,
@@ -76,7 +76,7 @@ pub(super) struct DrainArgs {
     show: OutputArgs,
 }
 
-#[derive(Debug, Group)]
+#[derive(Debug, Args)]
 pub(super) struct SlotArgs {
     /// A content id, or a large file: a path in a mounted folder, or relative to the root of --volume
     #[arg(value_name = "CONTENT")]
@@ -97,8 +97,8 @@ fn parse_planned_node(text: &str) -> Result<PlannedNode, &'static str> {
     })
 }
 
-fn ask_layout(state: &Path, change: LayoutChange, plan: bool) -> CommandResult<LayoutReport> {
-    ControlClient::connect(state)?.placement(PlacementRequest::Layout { change, plan })
+fn change_layout(show: &OutputArgs, change: LayoutChange, plan: bool) -> CommandResult<()> {
+    print_report(&show.call(&LayoutCommand { change, plan })?, show.json)
 }
 
 pub(super) fn replicas(args: &ReplicasArgs) -> CommandResult<()> {
@@ -107,54 +107,48 @@ pub(super) fn replicas(args: &ReplicasArgs) -> CommandResult<()> {
         heal_after: args.heal_after,
         ..LayoutChange::default()
     };
-    print_report(
-        &ask_layout(&args.show.state.dir(), change, args.plan)?,
-        args.show.json,
-    )
+    change_layout(&args.show, change, args.plan)
 }
 
-pub(super) fn layout(args: &LayoutArgs) -> CommandResult<()> {
+pub(super) fn layout(args: LayoutArgs) -> CommandResult<()> {
     let change = LayoutChange {
-        node: args.node.clone(),
+        node: args.node,
         weight: args.weight,
-        zone: args.zone.clone(),
+        zone: args.zone,
         reset: args.reset,
-        add: args.add.clone(),
+        add: args.add,
         ..LayoutChange::default()
     };
-    print_report(
-        &ask_layout(&args.show.state.dir(), change, args.plan)?,
-        args.show.json,
-    )
+    change_layout(&args.show, change, args.plan)
 }
 
-pub(super) fn drain(args: &DrainArgs) -> CommandResult<()> {
+pub(super) fn drain(args: DrainArgs) -> CommandResult<()> {
     let change = LayoutChange {
-        node: Some(args.node.clone()),
+        node: Some(args.node),
         draining: Some(!args.cancel),
         ..LayoutChange::default()
     };
-    let state = args.show.state.dir();
-    let mut report = ask_layout(&state, change, args.plan)?;
-    if !(args.cancel || args.no_wait || args.plan) {
-        report = wait_until_drained(&state, report.subject)?;
+    let plan = args.plan;
+    let mut report = args.show.call(&LayoutCommand { change, plan })?;
+    if !(args.cancel || args.no_wait || plan) {
+        report = wait_until_drained(&args.show.state, report.subject)?;
     }
     print_report(&report, args.show.json)
 }
 
 /// Waits until other members have promised to keep everything that a node holds.
-fn wait_until_drained(state: &Path, node: String) -> CommandResult<LayoutReport> {
-    let request = PlacementRequest::AwaitDrain { node: node.clone() };
-    let wait = || ControlClient::connect(state)?.placement::<()>(request);
-    show_progress_during(state, Some(&node), wait)?;
+fn wait_until_drained(state: &StateArgs, node: String) -> CommandResult<LayoutReport> {
+    let wait = || state.call(&AwaitDrainCommand { node: node.clone() });
+    show_progress_during(state, Some(node.clone()), wait)?;
     let change = LayoutChange {
         node: Some(node),
         ..LayoutChange::default()
     };
-    let report = ask_layout(state, change, false)?;
+    let plan = false;
+    let report = state.call(&LayoutCommand { change, plan })?;
     for entry in report.nodes.iter().filter(|it| it.node == report.subject) {
         let name = &entry.name;
-        print_note(&format!(
+        print_note(format!(
             "{name} is drained: the other nodes have everything that it holds"
         ));
     }
@@ -162,89 +156,59 @@ fn wait_until_drained(state: &Path, node: String) -> CommandResult<LayoutReport>
 }
 
 fn print_report(report: &LayoutReport, json: bool) -> CommandResult<()> {
-    let mut out = CommandOutput::new();
     if json {
-        return out.json(None, report);
+        return print_json(report);
     }
     let (number, heal_after) = (report.status.number, format_seconds(report.heal_after));
-    out.line(format_args!("copies {number}, heal after {heal_after}\n"))?;
+    print_line(format!("copies {number}, heal after {heal_after}"))?;
     let all_shares: f64 = report.nodes.iter().map(|it| it.share.bytes as f64).sum();
-    let row = |it: &LayoutEntry| {
-        vec![
-            short_id(&it.node),
-            it.name.clone(),
-            it.state.clone(),
-            it.keeps.clone(),
-            it.zone.clone().unwrap_or_default(),
-            it.weight.map(format_bytes).unwrap_or_default(),
-            it.held
-                .map_or_else(|| "?".to_owned(), |held| format_bytes(held.bytes)),
-            format!(
-                "{:.1} %",
-                100.0 * it.share.bytes as f64 / all_shares.max(1.0)
-            ),
-            format_bytes(it.incoming.bytes),
-            format_bytes(it.surplus.bytes),
-        ]
-    };
-    let headings = [
-        "NODE", "NAME", "STATE", "KEEPS", "ZONE", "WEIGHT", "USED", "SHARE", "TO FETCH", "TO DROP",
-    ];
-    out.table(&headings, &report.nodes.iter().map(row).collect::<Vec<_>>())?;
-    out.line("")?;
-    for note in &report.status.notes {
-        out.line(sanitize(note))?;
-    }
+    let percent = |bytes: u64| format!("{:.1} %", 100.0 * bytes as f64 / all_shares.max(1.0));
+    let amount = |total: FileTotal| format_bytes(total.bytes);
+    print_line("")?;
+    TextTable::new(&report.nodes)
+        .column("NODE", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .column("STATE", |it| &it.state)
+        .column("KEEPS", |it| &it.keeps)
+        .optional("ZONE", |it| it.zone.as_ref())
+        .optional("WEIGHT", |it| it.weight.map(format_bytes))
+        .column("USED", |it| or_text(it.held.map(amount), "?"))
+        .column("SHARE", |it| percent(it.share.bytes))
+        .column("TO FETCH", |it| amount(it.incoming))
+        .column("TO DROP", |it| amount(it.surplus))
+        .print()?;
+    print_line("")?;
+    report.status.notes.iter().try_for_each(print_line)?;
     if let Some(plan) = report.plan {
-        out.line(format_args!(
+        print_line(format!(
             "plan, not applied: {} would move in about {}, at {}/s for each node without --rebalance-rate",
             format_bytes(plan.bytes),
             format_seconds(plan.seconds),
             format_bytes(plan.assumed_rate)
         ))?;
     }
-    if !report.unreached.is_empty() {
-        let names = sanitize(&report.unreached.join(", "));
-        out.line(format_args!(
-            "these members have not confirmed the change: {names}"
-        ))?;
-    }
-    Ok(())
+    let title = "these members have not confirmed the change";
+    print_names(title, &report.unreached)
 }
 
 pub(super) fn slot(args: &SlotArgs) -> CommandResult<()> {
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let request = match args.content.to_str().and_then(|text| text.parse().ok()) {
-        Some(id) => PlacementRequest::SlotOfId(ObjectQuery {
-            volume: args.volume.name()?,
-            id,
-        }),
+    let mut client = args.show.connect()?;
+    let report = match args.content.to_str().and_then(|text| text.parse().ok()) {
+        Some(id) => client.call(&ContentSlotCommand(args.volume.object(id)?))?,
         None => {
-            PlacementRequest::SlotOfPath(resolve_path(&mut client, &args.content, &args.volume)?)
+            let of = resolve_path(&mut client, &args.content, &args.volume)?;
+            client.call(&PathSlotCommand(of))?
         }
     };
-    let report: SlotReport = client.placement(request)?;
-    let mut out = CommandOutput::new();
     if args.show.json {
-        return out.json(None, &report);
+        return print_json(&report);
     }
-    out.line(format_args!(
-        "slot {}: {}",
-        report.slot,
-        sanitize(&report.summary)
-    ))?;
-    let rows: Vec<_> = (report.owners.into_iter())
-        .map(|it| {
-            let copy = it
-                .holds
-                .map_or("", |holds| if holds { "held" } else { "missing" });
-            vec![
-                short_id(&it.node),
-                it.name,
-                it.zone.unwrap_or_default(),
-                copy.to_owned(),
-            ]
-        })
-        .collect();
-    out.table(&["OWNER", "NAME", "ZONE", "COPY"], &rows)
+    print_line(format!("slot {}: {}", report.slot, report.summary))?;
+    let describe_copy = |holds| if holds { "held" } else { "missing" };
+    TextTable::new(&report.owners)
+        .column("OWNER", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .optional("ZONE", |it| it.zone.as_ref())
+        .optional("COPY", |it| it.holds.map(describe_copy))
+        .print()
 }

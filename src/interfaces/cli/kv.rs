@@ -1,15 +1,16 @@
 //! `cellfs kv`: sets this node's gossiped entries, and reads the entries of all members.
 
+use std::io::{self, IsTerminal};
+
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs};
-use super::output::CommandOutput;
-use crate::control::client::ControlClient;
+use super::output::{TextTable, print_json, print_json_list, print_line, print_raw};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ControlRequest, GossipRequest, MemberEntries};
+use crate::control::wire::{EntryOwnersCommand, ReadEntriesCommand, WriteEntryCommand};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum KeyValueCommand {
+pub(super) enum KeyValueSubcommand {
     /// Set an entry of this node
     Set {
         /// The key
@@ -44,12 +45,12 @@ pub(super) struct EntryArgs {
     show: OutputArgs,
 }
 
-pub(super) fn run(command: KeyValueCommand) -> CommandResult<()> {
+pub(super) fn run(command: KeyValueSubcommand) -> CommandResult<()> {
     match command {
-        KeyValueCommand::Set { key, value, state } => write(&state, key, Some(value)).map(drop),
-        KeyValueCommand::Get(args) => get(args),
-        KeyValueCommand::List(args) => list(&args),
-        KeyValueCommand::Delete { key, state } => match write(&state, key.clone(), None)? {
+        KeyValueSubcommand::Set { key, value, state } => write(&state, key, Some(value)).map(drop),
+        KeyValueSubcommand::Get(args) => get(args),
+        KeyValueSubcommand::List(args) => list(&args),
+        KeyValueSubcommand::Delete { key, state } => match write(&state, key.clone(), None)? {
             true => Ok(()),
             false => Err(no_entry("this node", &key)),
         },
@@ -57,12 +58,7 @@ pub(super) fn run(command: KeyValueCommand) -> CommandResult<()> {
 }
 
 fn write(state: &StateArgs, key: String, value: Option<String>) -> CommandResult<bool> {
-    let request = GossipRequest::Write { key, value };
-    ControlClient::connect(&state.dir())?.call(ControlRequest::Gossip(request))
-}
-
-fn read(client: &mut ControlClient, node: Option<String>) -> CommandResult<MemberEntries> {
-    client.call(ControlRequest::Gossip(GossipRequest::Read { node }))
+    state.call(&WriteEntryCommand { key, value })
 }
 
 fn no_entry(owner: &str, key: &str) -> CommandError {
@@ -72,32 +68,45 @@ fn no_entry(owner: &str, key: &str) -> CommandError {
 
 fn get(args: EntryArgs) -> CommandResult<()> {
     let key = args.key;
-    let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let member = read(&mut client, args.node)?;
+    let member = args.show.call(&ReadEntriesCommand { node: args.node })?;
     let value = member.entries.get(&key);
     let value = value.ok_or_else(|| no_entry(&member.name, &key))?;
     if !args.show.json {
-        return CommandOutput::new().content(value);
+        // A pipe gets the value unchanged, and a terminal gets no control characters.
+        return match io::stdout().is_terminal() {
+            true => value.split('\n').try_for_each(print_line),
+            false => print_raw(value),
+        };
     }
     let entry = serde_json::json!({
         "node": member.node, "name": member.name, "alive": member.alive, "key": key, "value": value,
     });
-    CommandOutput::new().json(None, &entry)
+    print_json(&entry)
 }
 
 fn list(args: &OutputArgs) -> CommandResult<()> {
-    let mut client = ControlClient::connect(&args.state.dir())?;
-    let ids: Vec<String> = client.call(ControlRequest::Gossip(GossipRequest::Members))?;
-    let members = ids.into_iter().map(|id| read(&mut client, Some(id)));
+    let mut client = args.connect()?;
+    let ids = client.call(&EntryOwnersCommand)?.into_iter();
+    let members = ids.map(|id| client.call(&ReadEntriesCommand { node: Some(id) }));
     let members = members.collect::<CommandResult<Vec<_>>>()?;
     if args.json {
-        return CommandOutput::new().json(Some("members"), &members);
+        return print_json_list("members", &members);
     }
     let mut rows = Vec::new();
-    for member in members {
-        let name = member.name + if member.alive { "" } else { " (unreachable)" };
-        let row = |(key, value)| vec![name.clone(), key, value];
-        rows.extend(member.entries.into_iter().map(row));
+    for member in &members {
+        rows.extend(
+            member
+                .entries
+                .iter()
+                .map(|(key, value)| (member, key, value)),
+        );
     }
-    CommandOutput::new().table(&["NODE", "KEY", "VALUE"], &rows)
+    TextTable::new(&rows)
+        .column("NODE", |(member, ..)| match member.alive {
+            true => member.name.clone(),
+            false => format!("{} (unreachable)", member.name),
+        })
+        .column("KEY", |(_, key, _)| key)
+        .column("VALUE", |(.., value)| value)
+        .print()
 }

@@ -1,11 +1,11 @@
 //! Terminal output and prompts while a node starts.
 
 use std::collections::VecDeque;
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::output::{CommandOutput, sanitize};
+use super::output::{confirm, or_text, print_line, print_note, print_raw, size};
 use super::paths::quoted;
 use crate::control::failure::CommandResult;
 use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
@@ -72,7 +72,11 @@ impl StartupScreen {
             return;
         }
         *drawn = Some(Instant::now());
-        let _ = write!(io::stderr(), "\r\x1b[2Ksyncing: {}", progress(p, rate));
+        let _ = write!(
+            io::stderr(),
+            "\r\x1b[2Ksyncing: {}",
+            describe_fetch(p, rate)
+        );
     }
 
     /// Erases the progress line before further output.
@@ -86,7 +90,7 @@ impl StartupScreen {
 }
 
 /// Formats a fetch's progress. `rate` is in bytes per second.
-pub(super) fn progress(p: &SyncProgress, rate: Option<u64>) -> String {
+pub(super) fn describe_fetch(p: &SyncProgress, rate: Option<u64>) -> String {
     let done = p.objects_done.min(p.objects_total);
     let Some(percent) = (done * 100).checked_div(p.objects_total) else {
         return "waiting for the object count".to_owned();
@@ -99,23 +103,13 @@ pub(super) fn progress(p: &SyncProgress, rate: Option<u64>) -> String {
     )
 }
 
-pub(super) fn size(bytes: u64) -> String {
-    match bytes {
-        0..1_000_000 => format!("{} kB", bytes / 1_000),
-        1_000_000..100_000_000 => {
-            format!("{}.{} MB", bytes / 1_000_000, bytes / 100_000 % 10)
-        }
-        _ => format!("{} MB", bytes / 1_000_000),
-    }
-}
-
 impl StartupListener for StartupScreen {
     fn notify(&self, event: &StartupEvent) {
         match event {
             StartupEvent::Sync(p) => self.draw(p),
             StartupEvent::Note { text } => {
                 self.clear();
-                let _ = writeln!(io::stderr(), "{}", sanitize(text));
+                print_note(text);
             }
             StartupEvent::Ready(ready) => {
                 self.clear();
@@ -133,34 +127,24 @@ impl StartupListener for StartupScreen {
             // The refusal that follows shows the code.
             return None;
         }
-        let mut err = io::stderr();
-        let _ = writeln!(
-            err,
-            "pairing code: {}\n`cellfs members` on a node of the cell must show the same code; \
-             let this node in there with: cellfs admit CODE",
-            sanitize(code)
+        print_note(format!("pairing code: {code}"));
+        print_note(
+            "`cellfs members` on a node of the cell must show the same code; let this node in \
+             there with: cellfs admit CODE",
         );
-        let _ = write!(err, "The same code there? [y/N] ");
-        let mut answer = String::new();
-        io::stdin().lock().read_line(&mut answer).ok()?;
-        let answer = answer.trim().to_ascii_lowercase();
-        Some(matches!(answer.as_str(), "y" | "yes"))
+        Some(confirm("The same code there?"))
     }
 }
 
 /// Prints the node id, the join command and, last, the git URL.
 pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
-    let mut out = CommandOutput::new();
-    out.line(format_args!("node {}", ready.node))?;
+    print_line(format!("node {}", ready.node))?;
     if let Some(ticket) = &ready.join {
-        let dir = ready
-            .dir
-            .as_deref()
-            .map_or_else(|| "DIR".to_owned(), quoted);
-        out.line(format_args!("join cellfs mount {dir} --join {ticket}"))?;
+        let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
+        print_raw(format!("join cellfs mount {dir} --join {ticket}"))?;
     }
     if let Some(url) = &ready.url {
-        out.line(format_args!("git {url}"))?;
+        print_line(format!("git {url}"))?;
     }
     Ok(())
 }
@@ -178,11 +162,11 @@ mod tests {
             from: String::new(),
         };
         assert_eq!(
-            progress(&p, Some(345_000)),
+            describe_fetch(&p, Some(345_000)),
             "25%, 50 of 200 objects, 12.3 MB, 345 kB/s"
         );
         p.objects_total = 0;
-        assert_eq!(progress(&p, None), "waiting for the object count");
+        assert_eq!(describe_fetch(&p, None), "waiting for the object count");
     }
 
     #[test]

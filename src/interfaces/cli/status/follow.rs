@@ -4,15 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 use std::time::Duration;
 
-use super::output::{CommandOutput, sanitize};
-use super::screen::size;
-use super::traffic;
+use crate::base::readable::format_count;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{NodeStatus, TrafficReport, TrafficRequest, TransferStatus};
+use crate::control::wire::{
+    NodeStatus, StatusCommand, TrafficCommand, TrafficReport, TransferStatus,
+};
+use crate::interfaces::cli::output::{print_line, sanitize, short_id, size};
+use crate::interfaces::cli::traffic::describe_backlogs;
 
 /// Update interval on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,18 +60,16 @@ impl AwaitedMembers {
     }
 }
 
-pub(super) fn follow(state: &Path) -> CommandResult<()> {
-    let mut client = ControlClient::connect(state)?;
+pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
     let is_terminal = io::stdout().is_terminal();
-    let mut out = CommandOutput::new();
     let mut initial_bytes = None;
     let (mut idle_polls, mut awaited) = (0, AwaitedMembers::default());
     loop {
-        let status = client.status()?;
+        let status = client.call(&StatusCommand)?;
         let t = status.transfer.clone().unwrap_or_default();
         let initial_bytes = *initial_bytes.get_or_insert(t.bytes_done);
-        // A node of an earlier release does not know the request.
-        let mut report = traffic::ask(&mut client, TrafficRequest::Progress).unwrap_or_default();
+        // A node of an earlier release does not know the command.
+        let mut report = client.call(&TrafficCommand::Progress).unwrap_or_default();
         if report.paused {
             return Err(CommandError::failed("this node is paused").hint("run: cellfs resume"));
         }
@@ -80,7 +79,7 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
             parts.push(progress_line(&t, initial_bytes, &status));
             report.receiving = None;
         }
-        parts.extend(traffic::describe_backlogs(&report));
+        parts.extend(describe_backlogs(&report));
         parts.extend(interrupted);
         if status.volumes.iter().any(|it| it.dirty > 0) {
             parts.push("committing".to_owned());
@@ -97,15 +96,14 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
             let _closed = write!(terminal, "\r\x1b[2K{}{end}", sanitize(&text));
             let _closed = terminal.flush();
         } else if idle_polls == 0 || is_end {
-            out.line(sanitize(&text))?;
+            print_line(&text)?;
         }
         if is_end {
             return Ok(());
         }
-        std::thread::sleep(if is_terminal {
-            REDRAW_INTERVAL
-        } else {
-            PRINT_INTERVAL
+        std::thread::sleep(match is_terminal {
+            true => REDRAW_INTERVAL,
+            false => PRINT_INTERVAL,
         });
     }
 }
@@ -145,14 +143,13 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
     if t.bytes_left == 0 {
         text = format!("{} came", size(done));
     }
-    let files = |n: u64| if n == 1 { "file" } else { "files" };
-    text += &format!(", {} {}", t.files, files(t.files));
+    text += &format!(", {}", format_count(t.files, "file", "files"));
     if t.waiting > 0 {
         text += &format!(" and {} that wait", t.waiting);
     }
     let name = |node: &str| {
         let peer = status.peers.iter().find(|p| p.node == node);
-        peer.map_or_else(|| super::show::short_id(node), |p| p.name.clone())
+        peer.map_or_else(|| short_id(node), |p| p.name.clone())
     };
     let from: Vec<String> = t
         .from

@@ -1,22 +1,22 @@
 //! The commands `cellfs mirror add`, `list` and `remove`.
 
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CommandOutput, sanitize};
+use super::output::{
+    TextTable, print_json, print_json_list, print_line, print_note, print_raw, short_id,
+};
 use super::paths::quoted;
-use super::show::short_id;
-use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
-    AddMirrorRequest, ControlRequest, MirrorChange, MirrorStatus, SecretText,
+    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, SecretText, StatusCommand,
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum MirrorCommand {
+pub(super) enum MirrorSubcommand {
     /// Pull from or push to a git repository on a server; replaces a mirror with the same URL
     Add(AddMirrorArgs),
     /// List the cell's mirrors and their state
@@ -53,21 +53,22 @@ pub(super) struct AddMirrorArgs {
     show: OutputArgs,
 }
 
-pub(super) fn run(command: MirrorCommand) -> CommandResult<()> {
+pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
     match command {
-        MirrorCommand::Add(args) => {
-            let request = ControlRequest::AddMirror(add_request(&args)?);
-            change_mirror(request, "added", &args.show)
+        MirrorSubcommand::Add(args) => {
+            let change = args.show.call(&add_command(&args)?)?;
+            print_change(&change, "added", args.show.json)
         }
-        MirrorCommand::Remove { mirror, show } => {
+        MirrorSubcommand::Remove { mirror, show } => {
             let mirror = SecretText(mirror);
-            change_mirror(ControlRequest::RemoveMirror { mirror }, "removed", &show)
+            let change = show.call(&RemoveMirrorCommand { mirror })?;
+            print_change(&change, "removed", show.json)
         }
-        MirrorCommand::List(show) => {
-            let mirrors = ControlClient::connect(&show.state.dir())?.status()?.mirrors;
+        MirrorSubcommand::List(show) => {
+            let mirrors = show.call(&StatusCommand)?.mirrors;
             match show.json {
-                true => CommandOutput::new().json(Some("mirrors"), &mirrors),
-                false => print_mirrors(&mut CommandOutput::new(), &mirrors),
+                true => print_json_list("mirrors", &mirrors),
+                false => print_mirrors(&mirrors),
             }
         }
     }
@@ -80,7 +81,7 @@ fn read_first_line(input: impl Read) -> io::Result<SecretText> {
     Ok(SecretText(line.to_owned()))
 }
 
-fn add_request(args: &AddMirrorArgs) -> CommandResult<AddMirrorRequest> {
+fn add_command(args: &AddMirrorArgs) -> CommandResult<AddMirrorCommand> {
     let url = match args.url.as_str() {
         "-" => read_first_line(io::stdin()).map_err(CommandError::failed)?,
         url => SecretText(url.trim().to_owned()),
@@ -89,7 +90,7 @@ fn add_request(args: &AddMirrorArgs) -> CommandResult<AddMirrorRequest> {
         let secret = std::fs::File::open(file).and_then(read_first_line);
         secret.map_err(|error| CommandError::failed(format!("{}: {error}", quoted(file))))
     };
-    Ok(AddMirrorRequest {
+    Ok(AddMirrorCommand {
         volume: args.volume.name()?,
         url,
         pull: args.pull,
@@ -99,67 +100,47 @@ fn add_request(args: &AddMirrorArgs) -> CommandResult<AddMirrorRequest> {
     })
 }
 
-fn change_mirror(request: ControlRequest, verb: &str, show: &OutputArgs) -> CommandResult<()> {
-    let change: MirrorChange = ControlClient::connect(&show.state.dir())?.call(request)?;
-    let mut out = CommandOutput::new();
-    if show.json {
-        return out.json(None, &change);
+fn print_change(change: &MirrorChange, verb: &str, json: bool) -> CommandResult<()> {
+    if json {
+        return print_json(change);
     }
-    let MirrorStatus {
-        id, url, volume, ..
-    } = &change.mirror;
-    out.line(format_args!("{verb} mirror {id} of volume {volume}: {url}"))?;
+    let mirror = &change.mirror;
+    let (id, url, volume) = (&mirror.id, &mirror.url, &mirror.volume);
+    print_line(format!("{verb} mirror {id} of volume {volume}: {url}"))?;
     if let Some(SecretText(secret)) = &change.secret {
-        out.line(format_args!("webhook  POST /v1/hooks/{volume} on any node"))?;
-        out.line(format_args!("secret   {secret}"))?;
+        print_line(format!("webhook  POST /v1/hooks/{volume} on any node"))?;
+        print_raw(format!("secret   {secret}"))?;
     }
     if let Some(note) = &change.note {
-        let _ = writeln!(io::stderr(), "Warning: {}", sanitize(note));
+        print_note(format!("Warning: {note}"));
     }
     if !change.unconfirmed.is_empty() {
-        let names = sanitize(&change.unconfirmed.join(", "));
-        let _ = writeln!(
-            io::stderr(),
+        let names = change.unconfirmed.join(", ");
+        print_note(format!(
             "Note: these members have not confirmed yet: {names}"
-        );
+        ));
     }
     Ok(())
 }
 
 /// Prints a table of mirrors, followed by their messages.
-pub(super) fn print_mirrors(
-    out: &mut CommandOutput,
-    mirrors: &[MirrorStatus],
-) -> CommandResult<()> {
-    let row = |mirror: &MirrorStatus| {
-        let direction = match (mirror.pull, mirror.push) {
+pub(super) fn print_mirrors(mirrors: &[MirrorStatus]) -> CommandResult<()> {
+    TextTable::new(mirrors)
+        .column("MIRROR", |it| &it.id)
+        .column("VOLUME", |it| &it.volume)
+        .column("DIRECTION", |it| match (it.pull, it.push) {
             (true, true) => "pull,push",
             (true, false) => "pull",
             (false, _) => "push",
-        };
-        vec![
-            mirror.id.clone(),
-            mirror.volume.clone(),
-            direction.to_owned(),
-            mirror.state.clone(),
-            mirror.node.clone().unwrap_or_default(),
-            mirror.commit.as_deref().map(short_id).unwrap_or_default(),
-            mirror.url.clone(),
-        ]
-    };
-    let headings = [
-        "MIRROR",
-        "VOLUME",
-        "DIRECTION",
-        "STATE",
-        "NODE",
-        "COMMIT",
-        "URL",
-    ];
-    out.table(&headings, &mirrors.iter().map(row).collect::<Vec<_>>())?;
+        })
+        .column("STATE", |it| &it.state)
+        .optional("NODE", |it| it.node.as_ref())
+        .optional("COMMIT", |it| it.commit.as_deref().map(short_id))
+        .column("URL", |it| &it.url)
+        .print()?;
     for mirror in mirrors {
         if let Some(message) = &mirror.message {
-            out.line(format_args!("mirror {}: {}", mirror.id, sanitize(message)))?;
+            print_line(format!("mirror {}: {message}", mirror.id))?;
         }
     }
     Ok(())

@@ -1,0 +1,189 @@
+//! The handlers of all commands by name, and the exchanges that they run on a connection.
+//!
+//! Invariant: a name has one handler. A handler receives only the service that registered it, and
+//! handlers of different connections run concurrently on the runtime.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures::future::BoxFuture;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+
+use super::byte_stream::{self, ByteStream, ControlFrameReader};
+use super::command::{Command, WithDownload, WithProgress, WithUpload};
+use super::failure::{CommandError, CommandResult};
+use super::lines::{self, ProgressUpdate};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The node's end of a connection.
+pub(super) type ControlConnection = BufReader<UnixStream>;
+
+/// Takes the latest progress of a command.
+pub type ProgressSender<P> = watch::Sender<Option<P>>;
+
+/// Everything that follows a request line. An error closes the connection.
+type CommandExchange<'a> = BoxFuture<'a, io::Result<()>>;
+type ErasedHandler =
+    Box<dyn Fn(Value, &mut ControlConnection) -> CommandExchange<'_> + Send + Sync>;
+
+/// The commands that a node serves. Adding a name for the second time panics.
+#[derive(Default)]
+pub struct CommandTable(BTreeMap<&'static str, ErasedHandler>);
+
+impl fmt::Debug for CommandTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl CommandTable {
+    /// Serves `C` with an async function.
+    pub fn add<S, C, F, H>(&mut self, service: &Arc<S>, handler: H)
+    where
+        S: Send + Sync + 'static,
+        C: Command<Stream = ()>,
+        F: Future<Output = CommandResult<C::Answer>> + Send + 'static,
+        H: Fn(Arc<S>, C) -> F + Send + Sync + 'static,
+    {
+        self.insert(service, move |service, command: C, connection| {
+            let work = handler(service, command);
+            Box::pin(async move {
+                let answer = tokio::select! {
+                    biased;
+                    answer = work => answer,
+                    Ok([]) | Err(_) = connection.fill_buf(), if C::ENDS_WITH_CLIENT => return Ok(()),
+                };
+                send_answer(connection, answer).await
+            })
+        });
+    }
+
+    /// Serves `C` with a function that may block, on a thread for such work.
+    pub fn add_blocking<S: Send + Sync + 'static, C: Command<Stream = ()>>(
+        &mut self,
+        service: &Arc<S>,
+        handler: fn(&S, C) -> CommandResult<C::Answer>,
+    ) {
+        self.add(service, move |service, command: C| async move {
+            let task = tokio::task::spawn_blocking(move || handler(&service, command));
+            (task.await).map_err(|e| CommandError::bug(format!("a task died: {e}")))?
+        });
+    }
+
+    /// Serves `C` with a function that reads the uploaded content.
+    pub fn add_upload<S: Send + Sync + 'static, C: Command<Stream = WithUpload>>(
+        &mut self,
+        service: &Arc<S>,
+        handler: fn(Arc<S>, C, &mut dyn ByteStream) -> BoxFuture<'_, CommandResult<C::Answer>>,
+    ) {
+        self.insert(service, move |service, command: C, connection| {
+            Box::pin(async move {
+                let mut upload = ControlFrameReader::new(&mut *connection);
+                let answer = handler(service, command, &mut upload).await;
+                let is_at_end = upload.is_at_end();
+                send_answer(connection, answer).await?;
+                // The rest of the upload would be read as the next request.
+                let unread = || io::Error::other("the upload was not read to its end");
+                is_at_end.then_some(()).ok_or_else(unread)
+            })
+        });
+    }
+
+    /// Serves `C` with a function that returns the length of some content, and the content.
+    pub fn add_download<S, C, F>(&mut self, service: &Arc<S>, handler: fn(Arc<S>, C) -> F)
+    where
+        S: Send + Sync + 'static,
+        C: Command<Stream = WithDownload, Answer = u64>,
+        F: Future<Output = CommandResult<(u64, Box<dyn ByteStream>)>> + Send + 'static,
+    {
+        self.insert(service, move |service, command: C, connection| {
+            Box::pin(async move {
+                let outcome = match handler(service, command).await {
+                    Ok((length, mut content)) => {
+                        send_answer(connection, Ok(length)).await?;
+                        byte_stream::send(&mut *content, connection).await?
+                    }
+                    Err(failure) => Err(failure),
+                };
+                send_answer(connection, outcome).await
+            })
+        });
+    }
+
+    /// Serves `C` with a function that reports its progress. The function is dropped when an update
+    /// cannot be sent, because the client has gone.
+    pub fn add_with_progress<S, C, P, F>(
+        &mut self,
+        service: &Arc<S>,
+        handler: fn(Arc<S>, C, ProgressSender<P>) -> F,
+    ) where
+        S: Send + Sync + 'static,
+        C: Command<Stream = WithProgress<P>>,
+        P: Serialize + Clone + Send + Sync + 'static,
+        F: Future<Output = CommandResult<C::Answer>> + Send + 'static,
+    {
+        self.insert(service, move |service, command: C, connection| {
+            Box::pin(async move {
+                let progress = ProgressSender::new(None);
+                let mut work = std::pin::pin!(handler(service, command, progress.clone()));
+                loop {
+                    let done = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await;
+                    let is_done = done.is_ok();
+                    let update = match done {
+                        Ok(answer) => answer.map(ProgressUpdate::Done),
+                        Err(_) => Ok(ProgressUpdate::Waiting(progress.borrow().clone())),
+                    };
+                    send_answer(connection, update).await?;
+                    if is_done {
+                        return Ok(());
+                    }
+                }
+            })
+        });
+    }
+
+    fn insert<S: Send + Sync + 'static, C: Command>(
+        &mut self,
+        service: &Arc<S>,
+        exchange: impl Fn(Arc<S>, C, &mut ControlConnection) -> CommandExchange<'_>
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        let service = Arc::clone(service);
+        let handler: ErasedHandler = Box::new(
+            move |fields, connection| match lines::decode_command(fields) {
+                Ok(command) => exchange(Arc::clone(&service), command, connection),
+                Err(failure) => Box::pin(send_answer::<()>(connection, Err(failure))),
+            },
+        );
+        let is_new = self.0.insert(C::NAME, handler).is_none();
+        assert!(is_new, "the command `{}` is registered twice", C::NAME);
+    }
+
+    /// Runs the command of a request line, and answers it.
+    pub(super) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
+        let failure = match lines::split_request(line) {
+            Ok((name, fields)) => match self.0.get(name.as_str()) {
+                Some(handler) => return handler(fields, to).await,
+                None => lines::unknown_command(&name),
+            },
+            Err(failure) => failure,
+        };
+        send_answer::<()>(to, Err(failure)).await
+    }
+}
+
+pub(super) async fn send_answer<T: Serialize>(
+    to: &mut ControlConnection,
+    answer: CommandResult<T>,
+) -> io::Result<()> {
+    to.write_all(&lines::encode_answer(answer)).await
+}

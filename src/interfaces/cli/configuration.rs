@@ -1,0 +1,270 @@
+//! The flags of `mount` and `serve`, and how they combine with the environment and the file.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+
+use super::args::StateArgs;
+use crate::base::config::{
+    ConfigError, ConfigLayer, KeepPolicy, LogFormat, NodeOptions, OneOrMany,
+};
+use crate::control::failure::{CommandError, CommandResult};
+
+#[derive(Debug, Args)]
+pub(super) struct NodeArgs {
+    /// Volume to mount [default: cell]
+    #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
+    volume: Option<String>,
+    #[command(flatten)]
+    pub(super) state: StateArgs,
+    /// Display name of the node [default: the host name]
+    #[arg(long, env = "CELLFS_NAME")]
+    name: Option<String>,
+    /// Refuse writes through the folder
+    #[arg(long, env = "CELLFS_READ_ONLY", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
+    /// Run in the foreground
+    #[arg(short, long)]
+    pub(super) foreground: bool,
+    /// TOML configuration file; the keys are the long flag names
+    #[arg(long, value_name = "FILE", env = "CELLFS_CONFIG")]
+    config: Option<PathBuf>,
+    /// Run as the background node; standard input is the socket to the starter
+    #[arg(long, hide = true)]
+    pub(super) detached: bool,
+    // A group passes its heading on to later arguments, so the groups come last.
+    #[command(flatten)]
+    pub(super) joining: JoinArgs,
+    #[command(flatten)]
+    pub(super) network: NetworkArgs,
+    #[command(flatten)]
+    large_files: LargeFileArgs,
+    #[command(flatten)]
+    logging: LoggingArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Joining")]
+pub(super) struct JoinArgs {
+    /// Join through this ticket, host or host:port; may be repeated
+    #[arg(
+        long,
+        value_name = "TICKET|HOST",
+        env = "CELLFS_JOIN",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub(super) join: Vec<String>,
+    /// How long a new node waits for a member to answer [default: 5min]
+    #[arg(long, value_name = "DURATION", env = "CELLFS_JOIN_TIMEOUT")]
+    join_timeout: Option<String>,
+    /// Token for --join HOST
+    #[arg(long, env = "CELLFS_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Confirm this pairing code without asking
+    #[arg(long, value_name = "CODE")]
+    pub(super) yes: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Network")]
+pub(super) struct NetworkArgs {
+    /// Address for peers (UDP) and HTTP (TCP) [default: 0.0.0.0:3838]
+    #[arg(long, value_name = "ADDR:PORT", env = "CELLFS_LISTEN")]
+    listen: Option<String>,
+    /// Certificate of the HTTP port, PEM
+    #[arg(long, value_name = "FILE", env = "CELLFS_TLS_CERT")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of the HTTP port, PEM
+    #[arg(long, value_name = "FILE", env = "CELLFS_TLS_KEY")]
+    tls_key: Option<PathBuf>,
+    /// Let other machines use git and status without TLS; tokens are sent unencrypted
+    #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    plain_http: Option<bool>,
+    /// Most bytes per second to other nodes, for example 500K [default: none]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_UPLOAD_RATE")]
+    upload_rate: Option<String>,
+    /// Most bytes per second from other nodes, for example 2M [default: none]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_DOWNLOAD_RATE")]
+    download_rate: Option<String>,
+    /// Apply the two rates to nodes on the local network too
+    #[arg(long, env = "CELLFS_LIMIT_LOCAL", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    limit_local: Option<bool>,
+    /// Shell command that gets each push and HTTP write as JSON and may refuse it
+    #[arg(long, value_name = "CMD", env = "CELLFS_BEFORE_ACCEPT")]
+    pub(super) before_accept: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Large files")]
+struct LargeFileArgs {
+    /// Large files to keep locally; share means all until `cellfs replicas` sets a number, and tagged
+    /// means pinned files plus files for the node's tags. Other files are fetched when read
+    /// [default: share]
+    #[arg(long, value_name = "WHICH", env = "CELLFS_KEEP", ignore_case = true)]
+    keep: Option<KeepPolicyArg>,
+    /// Cache size for large files not kept locally, for example 20G [default: free disk space]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_CACHE_SIZE")]
+    cache_size: Option<String>,
+    /// Number of other nodes required to keep a file before the local copy is dropped [default: 1]
+    #[arg(long, value_name = "N", env = "CELLFS_COPIES")]
+    copies: Option<u32>,
+    /// Room or site of this node; copies go to distinct zones [default: none]
+    #[arg(long, value_name = "NAME", env = "CELLFS_ZONE")]
+    zone: Option<String>,
+    /// Size that this node's share is proportional to [default: the size of the disk]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_WEIGHT")]
+    weight: Option<String>,
+    /// Take no new copies with less free space [default: 2 % of the disk, at most 1G]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_DISK_RESERVE")]
+    disk_reserve: Option<String>,
+    /// Most bytes per second that this node fetches to move or heal copies [default: no limit]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_REBALANCE_RATE")]
+    rebalance_rate: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Logging")]
+struct LoggingArgs {
+    /// Log filter, for example debug or warn,cellfs=debug [default: warn,cellfs=info]
+    #[arg(long, value_name = "FILTER", env = "CELLFS_LOG")]
+    log: Option<String>,
+    /// Log format [default: text]
+    #[arg(
+        long,
+        value_name = "FORM",
+        env = "CELLFS_LOG_FORMAT",
+        ignore_case = true
+    )]
+    log_format: Option<LogFormatArg>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum LogFormatArg {
+    Text,
+    Json,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum KeepPolicyArg {
+    Share,
+    All,
+    Pinned,
+    Tagged,
+    None,
+}
+
+impl NodeArgs {
+    /// Merges flags, environment and file into options. Also returns whether a volume was named
+    /// explicitly.
+    pub(super) fn options(
+        &self,
+        dir: Option<PathBuf>,
+        mount: &[String],
+    ) -> CommandResult<(NodeOptions, bool)> {
+        let usage = |e: ConfigError| {
+            let f = CommandError::usage(&e);
+            match e.hint() {
+                Some(hint) => f.hint(hint),
+                None => f,
+            }
+        };
+        let file = match &self.config {
+            Some(path) => ConfigLayer::read(path).map_err(usage)?,
+            None => ConfigLayer::default(),
+        };
+        let mut own = self.config_layer();
+        own.options = (!mount.is_empty()).then(|| OneOrMany::Many(mount.to_vec()));
+        let source = own.over(file);
+        let names_volume = source.volume.is_some();
+        let options = source.options(dir).map_err(usage)?;
+        Ok((options, names_volume))
+    }
+
+    fn config_layer(&self) -> ConfigLayer {
+        ConfigLayer {
+            join: (!self.joining.join.is_empty())
+                .then(|| OneOrMany::Many(self.joining.join.clone())),
+            join_timeout: self.joining.join_timeout.clone(),
+            token: self.joining.token.clone(),
+            volume: self.volume.clone(),
+            state: self.state.state.clone(),
+            listen: self.network.listen.clone(),
+            tls_cert: self.network.tls_cert.clone(),
+            tls_key: self.network.tls_key.clone(),
+            plain_http: self.network.plain_http,
+            before_accept: self.network.before_accept.clone(),
+            name: self.name.clone(),
+            read_only: self.read_only,
+            options: None,
+            keep: self.large_files.keep.map(|k| match k {
+                KeepPolicyArg::Share => KeepPolicy::Share,
+                KeepPolicyArg::None => KeepPolicy::None,
+                KeepPolicyArg::All => KeepPolicy::All,
+                KeepPolicyArg::Pinned => KeepPolicy::Pinned,
+                KeepPolicyArg::Tagged => KeepPolicy::Tagged,
+            }),
+            cache_size: self.large_files.cache_size.clone(),
+            copies: self.large_files.copies,
+            zone: self.large_files.zone.clone(),
+            weight: self.large_files.weight.clone(),
+            disk_reserve: self.large_files.disk_reserve.clone(),
+            rebalance_rate: self.large_files.rebalance_rate.clone(),
+            upload_rate: self.network.upload_rate.clone(),
+            download_rate: self.network.download_rate.clone(),
+            limit_local: self.network.limit_local,
+            log: self.logging.log.clone(),
+            log_format: self.logging.log_format.map(|f| match f {
+                LogFormatArg::Text => LogFormat::Text,
+                LogFormatArg::Json => LogFormat::Json,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::failure::CommandExitCode;
+
+    #[derive(clap::Parser)]
+    struct OnlyNodeArgs {
+        #[command(flatten)]
+        node: NodeArgs,
+    }
+
+    fn node(words: &[&str]) -> NodeArgs {
+        <OnlyNodeArgs as clap::Parser>::parse_from(["cellfs"].iter().chain(words)).node
+    }
+
+    #[test]
+    fn flags_become_options() {
+        let words = "--join a --join b:9 --token T --yes C --volume v --state /s --listen :1 \
+            --tls-cert c --tls-key k --plain-http --name n --read-only -f --log debug \
+            --log-format json --keep pinned --cache-size 2G --copies 3";
+        let n = node(&words.split_whitespace().collect::<Vec<_>>());
+        assert!(n.foreground && n.joining.yes.as_deref() == Some("C"));
+        let (o, names_volume) = n.options(Some("/mnt".into()), &[]).expect("good");
+        assert!(names_volume && o.plain_http && o.read_only);
+        assert_eq!(
+            (o.keep, o.cache_bytes, o.copies),
+            (KeepPolicy::Pinned, Some(2 << 30), 3)
+        );
+        assert_eq!(o.join, ["a", "b:9"]);
+        assert_eq!((o.volume.as_str(), o.name.as_str()), ("v", "n"));
+        assert_eq!((o.state, o.listen.port()), ("/s".into(), 1));
+        assert!(o.tls.is_some_and(|t| t.cert.is_absolute()));
+    }
+
+    #[test]
+    fn tls_cert_without_key_is_a_usage_error() {
+        let f = node(&["--tls-cert", "c"])
+            .options(None, &[])
+            .expect_err("half");
+        assert_eq!(f.code, CommandExitCode::Usage);
+        assert!(f.what.contains("--tls-key") && f.hint.is_some());
+    }
+}

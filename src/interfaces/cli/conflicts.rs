@@ -1,0 +1,310 @@
+//! The commands `conflicts`, `resolve` and `merges`.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use clap::Args;
+
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::history::{ExportDirGuard, print_change};
+use super::output::{
+    TextTable, format_time, print_json, print_json_list, print_line, print_note, sanitize, short_id,
+};
+use super::volume_paths::{resolve_path, resolve_target, to_volume_path};
+use crate::base::text_file;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    ChangeReport, CheckoutCommand, ConflictCheckout, ConflictReport, ConflictsCommand,
+    MergesCommand, PathRequest, RequestedResolution, ResolveCommand, VersionReport,
+};
+
+/// The conflict markers used while editing.
+const MARKS: [&str; 3] = ["<<<<<<< ", "=======", ">>>>>>> "];
+
+#[derive(Debug, Args)]
+pub(super) struct ConflictsArgs {
+    /// List only conflicts at or below this path [default: all]
+    #[arg(value_name = "DIR")]
+    below: Option<PathBuf>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn author_label(v: &VersionReport) -> String {
+    match v.name.as_str() {
+        "" => short_id(&v.node),
+        name => format!("{name} ({})", short_id(&v.node)),
+    }
+}
+
+pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let mut what = ConflictsCommand {
+        volume: args.volume.name()?,
+        ..ConflictsCommand::default()
+    };
+    if let Some(below) = &args.below {
+        let of = resolve_path(&mut client, below, &args.volume)?;
+        (what.volume, what.below) = (of.volume, of.path);
+    }
+    let mut all: Vec<ConflictReport> = Vec::new();
+    let mut warnings = Vec::new();
+    loop {
+        what.skip = all.len() as u64;
+        let some = client.call(&what)?;
+        let end = some.conflicts.is_empty();
+        all.extend(some.conflicts);
+        warnings.extend(some.warnings);
+        if end || all.len() as u64 >= some.total {
+            break;
+        }
+    }
+    if args.show.json {
+        return match warnings.is_empty() {
+            true => print_json_list("conflicts", &all),
+            false => print_json(&serde_json::json!({ "conflicts": all, "warnings": warnings })),
+        };
+    }
+    // Standard output stays empty without conflicts, because scripts test for that.
+    for warning in &warnings {
+        print_note(format!("warning: {warning}"));
+    }
+    let mut rows = Vec::new();
+    for conflict in &all {
+        rows.push(match &conflict.main {
+            Some(main) => ("main", &main.path, Some(main)),
+            None => ("gone", &conflict.path, None),
+        });
+        rows.extend(
+            conflict
+                .copies
+                .iter()
+                .map(|it| ("copy", &it.path, Some(it))),
+        );
+    }
+    TextTable::new(&rows)
+        .column("", |(role, ..)| role)
+        .column("PATH", |(_, path, _)| path)
+        .optional("FROM", |(.., version)| version.map(author_label))
+        .optional("WRITTEN", |(.., version)| {
+            version.map(|it| format_time(it.time))
+        })
+        .optional("BYTES", |(.., version)| version.map(|it| it.size))
+        .print()
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ResolveArgs {
+    /// The file: a path in a mounted folder, or relative to the root of --volume
+    path: PathBuf,
+    /// Version to keep: a conflict copy's name or path, main for the version at the path, or
+    /// node:NAME
+    #[arg(
+        long,
+        value_name = "COPY|main|node:NAME",
+        required_unless_present = "edit",
+        conflicts_with = "edit"
+    )]
+    take: Option<PathBuf>,
+    /// Merge the versions in $EDITOR
+    #[arg(long)]
+    edit: bool,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
+    let done = match &args.take {
+        Some(take) => client.call(&ResolveCommand {
+            take: parse_take(take)?,
+            of,
+        })?,
+        None => edit(client, &args.show.state, of)?,
+    };
+    print_change(&done, "resolved", args.show.json)
+}
+
+fn parse_take(text: &Path) -> CommandResult<RequestedResolution> {
+    if text.as_os_str() == "main" {
+        return Ok(RequestedResolution::Main);
+    }
+    if let Some(node) = text.to_str().and_then(|t| t.strip_prefix("node:")) {
+        return Ok(RequestedResolution::Node(node.to_owned()));
+    }
+    // The file name alone identifies a conflict copy.
+    let name = text.file_name().unwrap_or_default();
+    to_volume_path(Path::new(name)).map(RequestedResolution::Copy)
+}
+
+fn edit(
+    mut client: ControlClient,
+    state: &StateArgs,
+    of: PathRequest,
+) -> CommandResult<ChangeReport> {
+    let c = client.call(&CheckoutCommand(of.clone()))?;
+    // The node closes an idle connection, and editing can take any time.
+    drop(client);
+    let scratch = ExportDirGuard(c.dir.clone());
+    let fail = |e: io::Error| CommandError::failed(format!("{}: {e}", c.result.display()));
+    let before = merge_with_markers(&c)?;
+    fs::write(&c.result, &before).map_err(fail)?;
+    let editor = ["VISUAL", "EDITOR"]
+        .iter()
+        .find_map(|v| std::env::var_os(v).filter(|e| !e.is_empty()))
+        .unwrap_or_else(|| OsString::from("vi"));
+    // Like git, allow arguments in the editor variable.
+    let status = Command::new("sh")
+        .args(["-c", "exec $0 \"$@\""])
+        .arg(&editor)
+        .arg(&c.result)
+        .status()
+        .map_err(|e| CommandError::failed(format!("no editor: {e}")).hint("set EDITOR"))?;
+    if !status.success() {
+        return Err(CommandError::failed(format!(
+            "the editor ended with {status}; nothing was changed"
+        ))
+        .hint("set EDITOR to the editor that you use"));
+    }
+    let after = fs::read(&c.result).map_err(fail)?;
+    let [first, _, last] = MARKS;
+    let marked = |line: &str| line.starts_with(first) || line.starts_with(last);
+    let keep = |scratch: ExportDirGuard, f: CommandError| {
+        let path = scratch.0.join("result");
+        std::mem::forget(scratch);
+        CommandError {
+            what: format!("{}; your text is in {}", f.what, path.display()),
+            ..f
+        }
+    };
+    if before != after && text_file::decode(&after).lines().any(marked) {
+        let f = CommandError::failed("the text still contains conflict markers")
+            .hint("remove the markers: cellfs resolve --edit");
+        return Err(keep(scratch, f));
+    }
+    if before == after {
+        return Err(
+            CommandError::failed("nothing was edited, so nothing was changed")
+                .hint("take a version as it is: cellfs resolve PATH --take main"),
+        );
+    }
+    let what = ResolveCommand {
+        of,
+        take: RequestedResolution::Edited {
+            file: c.result.clone(),
+            seen: c.seen.clone(),
+        },
+    };
+    state.call(&what).map_err(|f| keep(scratch, f))
+}
+
+/// Combines the versions into a text with conflict markers. With two versions, common lines appear
+/// once.
+fn merge_with_markers(c: &ConflictCheckout) -> CommandResult<Vec<u8>> {
+    let all = c.conflict.main.iter().chain(&c.conflict.copies);
+    let mut texts = Vec::new();
+    for (v, file) in all.zip(&c.files) {
+        let text =
+            fs::read(file).map_err(|e| CommandError::failed(format!("{}: {e}", file.display())))?;
+        if v.kind != "file" || text.contains(&0) {
+            return Err(
+                CommandError::failed(format!("{} is not a text file", v.path))
+                    .hint("take one of the versions as it is: cellfs resolve PATH --take COPY"),
+            );
+        }
+        let label = format!("{}: {}, {}", v.path, author_label(v), format_time(v.time));
+        texts.push((sanitize(&label), file, text));
+    }
+    if let [(a, one, _), (b, other, _)] = texts.as_slice() {
+        let merged = Command::new("git")
+            .args(["merge-file", "-p", "-q", "-L", a, "-L", "", "-L", b])
+            .arg(one)
+            .arg("/dev/null")
+            .arg(other)
+            .stdin(Stdio::null())
+            .output();
+        // Exit codes up to 127 count conflicts. Higher codes are errors.
+        if let Ok(out) = merged
+            && out.status.code().is_some_and(|n| (0..=127).contains(&n))
+        {
+            return Ok(out.stdout);
+        }
+    }
+    let [first, _, last] = MARKS;
+    let mut out = Vec::new();
+    for (label, _, text) in texts {
+        out.extend_from_slice(format!("{first}{label}\n").as_bytes());
+        out.extend_from_slice(&text);
+        if !text.ends_with(b"\n") {
+            out.push(b'\n');
+        }
+        out.extend_from_slice(format!("{last}{label}\n").as_bytes());
+    }
+    Ok(out)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct MergesArgs {
+    /// Maximum number of merges
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 20)]
+    limit: u32,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
+    let what = MergesCommand {
+        volume: args.volume.name()?,
+        limit: args.limit,
+    };
+    let found = args.show.call(&what)?;
+    if args.show.json {
+        return print_json(&found);
+    }
+    for m in &found.merges {
+        print_line(format!(
+            "{}  {:<9}  {}",
+            format_time(m.time),
+            m.what,
+            m.path
+        ))?;
+        for side in &m.sides {
+            let who = match side.name.is_empty() {
+                true => &short_id(&side.node),
+                false => &side.name,
+            };
+            let time = format_time(side.time);
+            print_line(format!("    {who} of {time}: {}", side.undo))?;
+        }
+    }
+    if !found.complete {
+        print_note("older history was not searched");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    #[test]
+    fn versions_are_named_in_three_ways() {
+        let take = |t: &str| parse_take(Path::new(t)).expect("a version");
+        assert_eq!(take("main"), RequestedResolution::Main);
+        assert_eq!(take("node:n1"), RequestedResolution::Node("n1".to_owned()));
+        let copy = to_volume_path(Path::new("f.conflict-01234567")).expect("a name");
+        assert_eq!(
+            take("/mnt/cell/d/f.conflict-01234567"),
+            RequestedResolution::Copy(copy)
+        );
+    }
+}

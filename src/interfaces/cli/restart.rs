@@ -1,0 +1,47 @@
+//! `cellfs restart`: replaces the running node with this program, and waits for the successor.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::args::OutputArgs;
+use super::output::{print_json, print_line};
+use crate::base::readable::format_count;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::lock::StateLock;
+use crate::control::wire::{NodeStatus, RestartCommand, StatusCommand};
+
+/// Time allowed for the successor to answer.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time allowed for the successor to lock the state directory again.
+const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
+    let program = std::env::current_exe().map_err(CommandError::failed)?;
+    args.call(&RestartCommand { program })?;
+    let status = wait_for_successor(&args.state.dir())?;
+    if args.json {
+        return print_json(&status);
+    }
+    let folders = format_count(status.mounts.len() as u64, "folder", "folders");
+    print_line(format!("cellfs {} serves {folders}", status.version))
+}
+
+fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
+    let began = Instant::now();
+    let has_ended = || began.elapsed() > RELOCK_TIMEOUT && StateLock::holder(state).is_none();
+    let what = "the node ended, and the new one did not come up";
+    let mut failure = CommandError::new(CommandExitCode::Unreachable, what)
+        .hint(format!("its log is {}/log", state.display()));
+    while began.elapsed() < START_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(20));
+        let client = ControlClient::try_connect(state).transpose();
+        match client.map(|client| client?.call(&StatusCommand)) {
+            Some(Ok(status)) => return Ok(status),
+            Some(Err(error)) => failure = error,
+            None if has_ended() => break,
+            None => {}
+        }
+    }
+    Err(failure)
+}

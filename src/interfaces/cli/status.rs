@@ -1,0 +1,156 @@
+//! `cellfs status`, with its flags `--check` and `--follow`.
+
+mod follow;
+
+use std::fmt::Display;
+
+use clap::Args;
+
+use super::args::OutputArgs;
+use super::mirrors::print_mirrors;
+use super::output::{TextTable, byte_size, or_text, print_json, print_line, short_id};
+use super::startup_screen::describe_fetch;
+use super::traffic::{describe_backlogs, describe_limits};
+use crate::base::readable::format_count;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{
+    HealthColor, HealthCommand, HealthReport, NodeStatus, StatusCommand, TrafficCommand,
+    VolumeStatus,
+};
+
+#[derive(Debug, Args)]
+pub(super) struct StatusArgs {
+    /// Show the transfers in both directions until they are complete
+    #[arg(short, long, conflicts_with = "json")]
+    follow: bool,
+    /// Print green, yellow or red with the reasons, and exit with 0, 6 or 7
+    #[arg(long, conflicts_with = "follow")]
+    check: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    if args.follow {
+        return follow::follow(client);
+    }
+    if args.check {
+        return print_health(&client.call(&HealthCommand)?, args.show.json);
+    }
+    let status = client.call(&StatusCommand)?;
+    if args.show.json {
+        return print_json(&status);
+    }
+    print_node(&status)?;
+    // A node of an earlier release does not know the command.
+    if let Ok(report) = client.call(&TrafficCommand::Progress) {
+        if report.limits.upload.or(report.limits.download).is_some() {
+            print_fact("rate", describe_limits(report.limits))?;
+        }
+        for sentence in describe_backlogs(&report) {
+            print_fact("transfer", sentence)?;
+        }
+    }
+    print_downloads(&status)?;
+    print_tables(&status)
+}
+
+fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
+    print_line(format!("{label:<8} {text}"))
+}
+
+fn print_node(status: &NodeStatus) -> CommandResult<()> {
+    print_fact("node", format!("{} ({})", status.node, status.name))?;
+    print_fact("cell", &status.cell)?;
+    print_fact("listen", &status.listen)?;
+    print_fact(
+        "process",
+        format!("{}, cellfs {}", status.pid, status.version),
+    )?;
+    if let Some(free) = status.free_bytes {
+        print_fact("disk", format!("{} free", byte_size(free)))?;
+    }
+    for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|it| it.local > 0) {
+        let paths = format_count(*local, "path stays", "paths stay");
+        let text = format!("volume {name}: {paths} on this node; see cellfs ignore");
+        print_fact("local", text)?;
+    }
+    let mut notes = status.copies.iter().flat_map(|it| &it.notes);
+    notes.try_for_each(|it| print_fact("copies", it))?;
+    (status.repairs.iter()).try_for_each(|it| print_fact("scrub", it))?;
+    (status.warnings.iter()).try_for_each(|it| print_fact("warning", it))
+}
+
+fn print_downloads(status: &NodeStatus) -> CommandResult<()> {
+    for volume in &status.volumes {
+        if let Some(fetch) = &volume.sync {
+            let (what, from) = (describe_fetch(fetch, None), short_id(&fetch.from));
+            print_fact("syncing", format!("{}: {what} from {from}", volume.name))?;
+        }
+    }
+    let Some(t) = status.transfer.as_ref().filter(|t| t.files + t.waiting > 0) else {
+        return Ok(());
+    };
+    let left = t.seconds_left.map(|s| format!(", {s} s left"));
+    print_line(format!(
+        "fetching {} large files, {} wait: {} MB lack, {} MB/s from {} nodes{}",
+        t.files,
+        t.waiting,
+        t.bytes_left / 1_000_000,
+        t.rate / 1_000_000,
+        t.from.iter().filter(|f| f.rate > 0).count(),
+        left.unwrap_or_default(),
+    ))?;
+    t.stuck.iter().try_for_each(|why| print_fact("stuck", why))
+}
+
+fn print_tables(status: &NodeStatus) -> CommandResult<()> {
+    TextTable::new(&status.volumes)
+        .column("VOLUME", |it| &it.name)
+        .column("VIEW", |it| or_text(it.view.as_deref().map(short_id), "-"))
+        .column("HEADS", |it| it.heads.len())
+        .column("DIRTY", |it| it.dirty)
+        .column("BEHIND", |it| it.behind)
+        .column("JOURNAL", |it| &it.journal)
+        .print_as_section()?;
+    let describe_mode = |read_only| if read_only { "read-only" } else { "read-write" };
+    TextTable::new(&status.mounts)
+        .column("MOUNT", |it| it.dir.display())
+        .column("VOLUME", |it| &it.volume)
+        .column("", |it| describe_mode(it.read_only))
+        .print_as_section()?;
+    TextTable::new(&status.peers)
+        .column("PEER", |it| short_id(&it.node))
+        .column("NAME", |it| &it.name)
+        .column("STATE", |it| &it.state)
+        .optional("ADDRESS", |it| it.addr.as_ref())
+        .optional("RTT", |it| it.rtt_ms.map(|ms| format!("{ms} ms")))
+        .column("BEHIND", |it| or_text(it.lag, "?"))
+        .column("FREE", |it| or_text(it.free_bytes.map(byte_size), "?"))
+        .column("VERSION", |it| or_text(it.version.as_ref(), "?"))
+        .print_as_section()?;
+    if !status.mirrors.is_empty() {
+        print_line("")?;
+    }
+    print_mirrors(&status.mirrors)
+}
+
+/// Prints the health, and fails with the exit code of its color unless it is green.
+fn print_health(report: &HealthReport, json: bool) -> CommandResult<()> {
+    let color = report.status.name();
+    if json {
+        print_json(report)?;
+    } else {
+        print_line(color)?;
+        for reason in &report.reasons {
+            print_line(format!("  {:<6}  {}", reason.status.name(), reason.message))?;
+        }
+    }
+    let code = match report.status {
+        HealthColor::Green => return Ok(()),
+        HealthColor::Yellow => CommandExitCode::Yellow,
+        HealthColor::Red => CommandExitCode::Red,
+    };
+    Err(CommandError::new(code, format!("the node is {color}")))
+}
