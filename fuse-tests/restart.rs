@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cellfs::control::client::ControlClient;
+use cellfs::control::wire::RestartCommand;
 
 use crate::harness::{
     RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
@@ -160,8 +161,11 @@ fn restart_rejects_an_unusable_binary() {
         ("/bin/true", "it is not a cellfs binary"),
         ("/nowhere", "No such file"),
     ] {
-        let client = ControlClient::connect(a.state()).expect("it answers");
-        let e = client.restart(other.into()).expect_err("it cannot");
+        let mut client = ControlClient::connect(a.state()).expect("it answers");
+        let program = other.into();
+        let e = client
+            .call(&RestartCommand { program })
+            .expect_err("it cannot");
         assert!(e.what.contains(why), "{e:?}");
         assert!(e.hint.is_some_and(|h| h.contains("cellfs umount --all")));
         a.write("f", other);

@@ -33,7 +33,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use cellfs::control::client::ControlClient;
-use cellfs::control::wire::{NodeStatus, VolumeStatus};
+use cellfs::control::wire::{NodeStatus, StatusCommand, VolumeStatus};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
@@ -470,7 +470,7 @@ impl StartingNode {
 
 /// Reads the status from the control socket, because starting a process for each poll is costly.
 pub(crate) fn ask_status(state: &Path) -> Result<NodeStatus, String> {
-    let status = ControlClient::connect(state).and_then(|mut client| client.status());
+    let status = ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand));
     status.map_err(|e| format!("{e:?}"))
 }
 
