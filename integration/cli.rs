@@ -3,6 +3,7 @@
 mod fake;
 mod keep;
 mod objects;
+mod protocol;
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
