@@ -18,11 +18,11 @@
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
-#         70 GB of disk; `packaging/bench-copies.py --help` has smaller sizes and single parts.
+#         70 GB of disk; `benches/bench-copies.py --help` has smaller sizes and single parts.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 # wan     Compares cellfs with Syncthing 2 and rsync on emulated slow links. Needs root, and takes over
 #         an hour. Installs Syncthing 2 with micromamba if necessary, and downloads Django's sources
-#         with pip. `packaging/bench-wan.py --help` lists the rows, and docs/benchmarks.md has the method.
+#         with pip. `benches/bench-wan.py --help` lists the rows, and docs/benchmarks.md has the method.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
@@ -109,7 +109,7 @@ if wanted files || wanted large || wanted no-sha; then
     done
 
     if wanted no-sha; then
-        packaging/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
+        benches/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
         machine
         # The first two variables affect Syncthing. rsync does not use SHA-256.
         STHASHING=standard GODEBUG=cpu.sha=off CELLFS_TEST_PROGRAM=$target/cellfs-without-sha \
@@ -138,13 +138,13 @@ fi
 if wanted ignored; then
     cargo build --release --locked --quiet
     machine
-    packaging/bench-ignored.sh "$target/release/cellfs"
+    benches/bench-ignored.sh "$target/release/cellfs"
 fi
 
 if wanted copies; then
     cargo build --release --locked --quiet
     machine
-    packaging/bench-copies.py "$target/release/cellfs"
+    benches/bench-copies.py "$target/release/cellfs"
 fi
 
 if wanted wan; then
@@ -166,14 +166,14 @@ if wanted wan; then
     [ -f "$sources" ] || python3 -m pip download -q --no-deps --no-binary django -d "${sources%/*}" django==5.1.4
 
     machine
-    packaging/bench-wan.py "$target/release/cellfs" --sources "$sources" --syncthing "$syncthing" \
+    benches/bench-wan.py "$target/release/cellfs" --sources "$sources" --syncthing "$syncthing" \
         --tools "$tools" --rows "${CELLFS_BENCH_ONLY-}" --scale "${CELLFS_BENCH_SCALE:-1}"
 fi
 
 if wanted gossip; then
-    cargo build --release --locked --quiet --manifest-path packaging/gossip-bench/Cargo.toml --target-dir "$target"
+    cargo build --release --locked --quiet --manifest-path benches/gossip-bench/Cargo.toml --target-dir "$target"
     machine
-    unshare --net sh -c 'ip link set lo up && exec "$0"' "$target/release/gossip-bench"
+    unshare --net sh -c "ip link set lo up && exec \"\$0\"" "$target/release/gossip-bench"
 fi
 
 if wanted big; then

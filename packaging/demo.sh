@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs the example in README.md. A test checks that the README has all lines after the first blank.
 set -euo pipefail
-trap 'for s in s1 s2; do cellfs umount --all --state $s 2>/dev/null || true; done' EXIT
+stop_node() { cellfs umount --all --state "$1" 2>/dev/null || true; }
+trap 'stop_node s1; stop_node s2' EXIT
 
 # Start two nodes, each with its own state directory, folder and port.
 cd "$(mktemp -d)" && mkdir folder1 folder2

@@ -34,7 +34,7 @@ pub(super) const LINK_TIME: Duration = Duration::from_secs(20);
 /// The traffic that puts the bounds of link b's loss six or more standard deviations from the mean.
 pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 
-/// A link of `packaging/wan/link.py`, and what the test expects to measure on that link.
+/// A link of `benches/wan/link.py`, and what the test expects to measure on that link.
 #[derive(Debug)]
 pub(super) struct LinkProfile {
     pub(super) name: &'static str,
@@ -108,7 +108,7 @@ impl LinkRelay {
             .arg(setup.profile.name)
             .args([setup.seed, setup.calm_bytes].map(|it| it.to_string()))
             .args((1..=count).map(|it| format!("{}={}", net.name(it), net.ip(it))))
-            .env("PYTHONPATH", top.join("packaging"))
+            .env("PYTHONPATH", top.join("benches"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();

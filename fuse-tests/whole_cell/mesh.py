@@ -1,6 +1,6 @@
 """Joins every pair of network namespaces with one of the benchmark's links, and measures the traffic.
 
-Usage: PYTHONPATH=packaging mesh.py LINK SEED CALM-BYTES NAMESPACE=ADDRESS...
+Usage: PYTHONPATH=benches mesh.py LINK SEED CALM-BYTES NAMESPACE=ADDRESS...
 
 A link with outages stays up until all pairs together have carried CALM-BYTES. The script answers each
 line on standard input with a `Traffic` in JSON, and exits at the end of the input. It must run in a

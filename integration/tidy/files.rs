@@ -16,6 +16,7 @@ const TOP_LEVEL: &[&str] = &[
     "LICENSE-APACHE",
     "LICENSE-MIT",
     "README.md",
+    "benches",
     "clippy.toml",
     "deny.toml",
     "derive",

@@ -12,7 +12,9 @@ const PATH_PREFIXES: &[&str] = &[
     "src/",
     "integration/",
     "fuse-tests/",
+    "benches/",
     "packaging/",
+    "testkit/",
     "docs/",
     ".ci/",
 ];

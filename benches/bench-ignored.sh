@@ -2,7 +2,7 @@
 # Times three build tools in a directory that .cellfsignore keeps local, and on the plain disk below it.
 # A tool that is not installed is skipped. npm and cargo download their packages before timing starts.
 #
-#   packaging/bench-ignored.sh CELLFS [ROUNDS]
+#   benches/bench-ignored.sh CELLFS [ROUNDS]
 set -euo pipefail
 cellfs=$(realpath "$1")
 rounds=${2:-3}

@@ -2,7 +2,7 @@
 # Copies an x86-64 cellfs program so that the copy does not use the processor's SHA instructions.
 # For benchmarks only: the copy hashes as on a processor that has AVX but lacks those instructions.
 #
-#   packaging/without-sha.sh PROGRAM COPY
+#   benches/without-sha.sh PROGRAM COPY
 #
 # ring selects its routine at run time and has no switch, so the copy's routine for SHA instructions
 # starts with a jump to the AVX routine. Both take the same arguments.
