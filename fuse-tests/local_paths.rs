@@ -264,8 +264,8 @@ fn suggestions_name_large_generated_directories() {
     assert_eq!(
         rows[1..3],
         [
-            ["env", "2", "2.0", "MB"],
-            ["web/node_modules", "100", "0", "kB"]
+            ["env", "2", "1.9", "MiB"],
+            ["web/node_modules", "100", "0", "B"]
         ]
     );
     assert_eq!(rows.len(), 4, "{output}");

@@ -35,7 +35,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
             .is_some_and(|free| free <= 64 << 20)
     };
     wait_until(SOON, is_reported, || full.cli(&["status"]));
-    let row = format!(" MB  {}", env!("CARGO_PKG_VERSION"));
+    let row = format!(" MiB  {}", env!("CARGO_PKG_VERSION"));
     assert!(full.cli(&["status"]).contains(&row));
 
     let filler = disk.join("filler");

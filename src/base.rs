@@ -1,10 +1,11 @@
 //! Basic types shared by every module: ids, names, stamps, limits and clocks. I/O is limited to the
-//! clock, [`durable`], [`text_file`] and thin system call wrappers.
+//! clock, [`durable`], [`state_file`], [`text_file`] and thin system call wrappers.
 //!
 //! Invariant: every value of a type in this module is valid. External text and bytes are parsed
 //! once, at the boundary. Starts no threads.
 
 pub mod access;
+mod as_text;
 pub mod bytes_lru;
 pub mod calendar;
 pub mod cid;
@@ -45,6 +46,7 @@ pub mod retention_policy;
 pub mod sha256;
 pub mod size;
 pub mod stamp;
+pub mod state_file;
 pub mod sync;
 pub mod sys;
 pub mod text_file;

@@ -1,52 +1,31 @@
 //! Parses and formats human-readable dates and times. The default time zone is UTC.
 
-/// Returns the number of days from 1970-01-01 to a Gregorian date.
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    // Howard Hinnant's days_from_civil.
-    let y = if month <= 2 { year - 1 } else { year };
-    let era = y.div_euclid(400);
-    let yoe = y.rem_euclid(400);
-    let mp = if month > 2 { month - 3 } else { month + 9 };
-    let doy = (153 * mp + 2) / 5 + day - 1;
-    let doe = yoe * 365 + yoe / 4 - yoe / 100 + doy;
-    era * 146_097 + doe - 719_468
-}
+use std::str::FromStr;
 
-/// Converts days since 1970-01-01 to year, month and day.
-fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    // Howard Hinnant's civil_from_days. The clamp prevents overflow.
-    let z = days.clamp(-1_000_000_000, 1_000_000_000) + 719_468;
-    let era = z.div_euclid(146_097);
-    let doe = z.rem_euclid(146_097);
-    let yoe = (doe - doe / 1_460 + doe / 36_524 - doe / 146_096) / 365;
-    let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-    let mp = (5 * doy + 2) / 153;
-    let day = doy - (153 * mp + 2) / 5 + 1;
-    let month = if mp < 10 { mp + 3 } else { mp - 9 };
-    (yoe + era * 400 + i64::from(month <= 2), month, day)
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime};
+use jiff::tz::Offset;
+
+/// Converts seconds since 1970. Commits can name any time, so years beyond 9999 are clamped.
+fn to_utc(seconds: i64) -> DateTime {
+    let seconds = seconds.clamp(Timestamp::MIN.as_second(), Timestamp::MAX.as_second());
+    Offset::UTC.to_datetime(Timestamp::from_second(seconds).unwrap_or_default())
 }
 
 /// Returns the first day of the month that contains `day`. Both count days since 1970-01-01.
 pub(super) fn first_day_of_month(day: u64) -> u64 {
-    let (_, _, day_of_month) = civil_from_days(i64::try_from(day).unwrap_or(i64::MAX));
-    day.saturating_sub(day_of_month.unsigned_abs() - 1)
+    let date = to_utc(i64::try_from(day.saturating_mul(86_400)).unwrap_or(i64::MAX));
+    day.saturating_sub(u64::from(date.day().unsigned_abs()) - 1)
 }
 
 /// Formats seconds since 1970 as `2026-11-21 07:55:03Z`.
 #[must_use]
 pub fn format_utc(seconds: i64) -> String {
-    let (year, month, day) = civil_from_days(seconds.div_euclid(86_400));
-    let s = seconds.rem_euclid(86_400);
-    format!(
-        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}Z",
-        s / 3_600,
-        s / 60 % 60,
-        s % 60
-    )
+    to_utc(seconds).strftime("%F %TZ").to_string()
 }
 
 /// Parses `n` leading digits. Returns the number and the remaining text.
-fn parse_digits(text: &str, n: usize) -> Option<(i64, &str)> {
+fn parse_digits<N: FromStr>(text: &str, n: usize) -> Option<(N, &str)> {
     let (head, rest) = text.split_at_checked(n)?;
     let all = head.bytes().all(|b| b.is_ascii_digit());
     all.then(|| head.parse().ok().map(|v| (v, rest)))?
@@ -54,23 +33,22 @@ fn parse_digits(text: &str, n: usize) -> Option<(i64, &str)> {
 
 /// Parses an absolute time into a start (ms since 1970) and a span (ms): `2026-11-21` spans a day,
 /// `2026-11-21T10:00` a minute. Defaults to UTC. Returns `None` for invalid text.
+///
+/// jiff's own parser would take `20261121`, which may be a commit id, and does not report the span.
 fn parse_absolute(text: &str) -> Option<(i64, i64)> {
     let (year, rest) = parse_digits(text, 4)?;
     let (month, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
     let (day, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
-    let in_month = |d: i64| civil_from_days(days_from_civil(year, month, d)) == (year, month, d);
-    if !(1..=12).contains(&month) || day < 1 || !in_month(day) {
-        return None;
-    }
-    let start = days_from_civil(year, month, day) * 86_400_000;
+    let date = DateTime::from(Date::new(year, month, day).ok()?);
+    let start = date.duration_since(to_utc(0)).as_secs() * 1_000;
     if rest.is_empty() {
         return Some((start, 86_400_000));
     }
-    let (hour, rest) = parse_digits(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
-    let (minute, mut rest) = parse_digits(rest.strip_prefix(':')?, 2)?;
+    let (hour, rest) = parse_digits::<i64>(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
+    let (minute, mut rest) = parse_digits::<i64>(rest.strip_prefix(':')?, 2)?;
     let mut at = start + (hour * 60 + minute) * 60_000;
     let mut span = 60_000;
-    let mut second = 0;
+    let mut second = 0_i64;
     if let Some(more) = rest.strip_prefix(':') {
         (second, rest) = parse_digits(more, 2)?;
         at += second * 1_000;
@@ -99,8 +77,8 @@ fn parse_zone(text: &str) -> Option<i64> {
         ("-", rest) => (-1, rest),
         _ => return None,
     };
-    let (hours, rest) = parse_digits(rest, 2)?;
-    let (minutes, rest) = parse_digits(rest.strip_prefix(':').unwrap_or(rest), 2)?;
+    let (hours, rest) = parse_digits::<i64>(rest, 2)?;
+    let (minutes, rest) = parse_digits::<i64>(rest.strip_prefix(':').unwrap_or(rest), 2)?;
     let fits = rest.is_empty() && hours < 24 && minutes < 60;
     fits.then_some(sign * (hours * 60 + minutes))
 }
@@ -141,6 +119,7 @@ mod tests {
         assert_eq!(format_utc(0), "1970-01-01 00:00:00Z");
         assert_eq!(format_utc(951_827_696), "2000-02-29 12:34:56Z");
         assert_eq!(format_utc(-1), "1969-12-31 23:59:59Z");
+        assert!(format_utc(i64::MAX).starts_with("9999-12-"));
     }
 
     #[test]

@@ -14,8 +14,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER_PERMISSIVE};
-use serde::{Deserialize, Serialize};
 
+use super::as_text::serialize_as_text;
 use super::id::Oid;
 
 /// Multibase prefix for lowercase base32 without padding.
@@ -28,8 +28,7 @@ const GIT_SHA1: [u8; 3] = [0x78, 0x11, 20];
 const TEXT_BYTES_MAX: usize = 64;
 
 /// A content identifier.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cid {
     /// File content, identified by SHA-256.
     File([u8; 32]),
@@ -110,19 +109,7 @@ impl FromStr for Cid {
     }
 }
 
-impl TryFrom<String> for Cid {
-    type Error = InvalidCid;
-
-    fn try_from(s: String) -> Result<Self, InvalidCid> {
-        s.parse()
-    }
-}
-
-impl From<Cid> for String {
-    fn from(c: Cid) -> Self {
-        c.to_string()
-    }
-}
+serialize_as_text!(Cid);
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,6 @@
 mod file;
 pub mod paths;
 mod share;
-mod suggest;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -334,12 +333,10 @@ impl ConfigLayer {
     /// Fails if a value is invalid.
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let share = ShareOptions::parse(&self)?;
-        let parse_limit = |key, text: &Option<String>| {
-            share::parse_option(key, text.as_deref(), parse_rate_limit)
-        };
         let rate_limits = RateLimits {
-            upload: parse_limit("--upload-rate", &self.upload_rate)?.flatten(),
-            download: parse_limit("--download-rate", &self.download_rate)?.flatten(),
+            upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
+            download: parse_option("--download-rate", &self.download_rate, parse_rate_limit)?
+                .flatten(),
             limit_local: self.limit_local.unwrap_or(false),
         };
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
@@ -355,12 +352,12 @@ impl ConfigLayer {
         Ok(NodeOptions {
             dir: dir.map(|dir| resolve_path("folder", dir)).transpose()?,
             join: self.join.map(Vec::from).unwrap_or_default(),
-            join_timeout: join_timeout(self.join_timeout)?,
+            join_timeout: parse_option("--join-timeout", &self.join_timeout, duration::parse)?
+                .map_or(JOIN_TIMEOUT, Duration::from_secs),
             token: self.token,
-            volume: volume.parse().map_err(|_| ConfigError::Value {
-                key: "--volume",
-                value: volume,
-                why: "a volume's name has letters, digits, '.', '_' and '-', at most 100".into(),
+            volume: volume.parse().map_err(|_| {
+                let why = "a volume's name has letters, digits, '.', '_' and '-', at most 100";
+                bad_value("--volume", &volume, why)
             })?,
             state: resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?,
             listen: parse_listen(self.listen.as_deref().unwrap_or("").trim())?,
@@ -371,7 +368,7 @@ impl ConfigLayer {
             read_only: self.read_only.unwrap_or(false),
             mount: mount_options(self.options)?,
             keep: self.keep.unwrap_or_default(),
-            cache_bytes: cache_bytes(self.cache_size)?,
+            cache_bytes: parse_option("--cache-size", &self.cache_size, size::parse)?,
             copies: copies(self.copies)?,
             share,
             rate_limits,
@@ -380,6 +377,21 @@ impl ConfigLayer {
             started_in: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),
         })
     }
+}
+
+fn bad_value(key: &'static str, value: impl ToString, why: impl ToString) -> ConfigError {
+    let (value, why) = (value.to_string(), why.to_string());
+    ConfigError::Value { key, value, why }
+}
+
+/// Parses the text of the setting `key`, if the setting is given.
+fn parse_option<T>(
+    key: &'static str,
+    text: &Option<String>,
+    parse: fn(&str) -> Result<T, &'static str>,
+) -> Result<Option<T>, ConfigError> {
+    let parse = |text: &str| parse(text).map_err(|why| bad_value(key, text, why));
+    text.as_deref().map(parse).transpose()
 }
 
 fn mount_options(configured: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
@@ -392,34 +404,18 @@ fn mount_options(configured: Option<OneOrMany>) -> Result<MountOptions, ConfigEr
             Ok(false) => format!("there is no option {word}"),
             Err(why) => why,
         };
-        return Err(ConfigError::Value {
-            key: "-o",
-            value: word.to_owned(),
-            why,
-        });
+        return Err(bad_value("-o", word, why));
     }
     Ok(out)
-}
-
-fn cache_bytes(configured: Option<String>) -> Result<Option<u64>, ConfigError> {
-    let parse = |value: String| {
-        size::parse(&value).map_err(|why| ConfigError::Value {
-            key: "--cache-size",
-            why: why.to_owned(),
-            value,
-        })
-    };
-    configured.map(parse).transpose()
 }
 
 fn before_accept(command: Option<String>) -> Result<Option<String>, ConfigError> {
     match command {
         // An unset shell variable must not turn the check off.
-        Some(value) if value.trim().is_empty() || value.contains('\0') => Err(ConfigError::Value {
-            key: "--before-accept",
-            value,
-            why: "not a shell command; `true` accepts everything".to_owned(),
-        }),
+        Some(value) if value.trim().is_empty() || value.contains('\0') => {
+            let why = "not a shell command; `true` accepts everything";
+            Err(bad_value("--before-accept", value, why))
+        }
         command => Ok(command),
     }
 }
@@ -427,40 +423,19 @@ fn before_accept(command: Option<String>) -> Result<Option<String>, ConfigError>
 fn copies(configured: Option<u32>) -> Result<u32, ConfigError> {
     match configured.unwrap_or(COPIES) {
         n @ 1..=COPIES_MAX => Ok(n),
-        n => Err(ConfigError::Value {
-            key: "--copies",
-            value: n.to_string(),
-            why: format!("from 1 to {COPIES_MAX} other nodes"),
-        }),
+        n => Err(bad_value(
+            "--copies",
+            n,
+            format!("from 1 to {COPIES_MAX} other nodes"),
+        )),
     }
-}
-
-fn join_timeout(text: Option<String>) -> Result<Duration, ConfigError> {
-    let Some(value) = text else {
-        return Ok(JOIN_TIMEOUT);
-    };
-    let seconds = duration::parse(&value).map_err(|why| ConfigError::Value {
-        key: "--join-timeout",
-        value,
-        why: why.to_owned(),
-    })?;
-    Ok(Duration::from_secs(seconds))
 }
 
 /// Expands a leading `~` and makes the path absolute.
 fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
     let value = path.display().to_string();
-    paths::expand_home(path)
-        .map(absolute)
-        .map_err(|why| ConfigError::Value {
-            key,
-            value,
-            why: why.to_owned(),
-        })
-}
-
-fn absolute(path: PathBuf) -> PathBuf {
-    std::path::absolute(&path).unwrap_or(path)
+    let path = paths::expand_home(path).map_err(|why| bad_value(key, value, why))?;
+    Ok(std::path::absolute(&path).unwrap_or(path))
 }
 
 /// Parses `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or an empty string.
@@ -477,11 +452,7 @@ fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
             let port = text.strip_prefix(':')?.parse().ok()?;
             Some(SocketAddr::new(any, port))
         });
-    parsed.ok_or_else(|| ConfigError::Value {
-        key: "--listen",
-        value: text.to_owned(),
-        why: "not an IP address with a port".to_owned(),
-    })
+    parsed.ok_or_else(|| bad_value("--listen", text, "not an IP address with a port"))
 }
 
 fn node_name(given: Option<String>) -> Result<String, ConfigError> {
@@ -492,11 +463,8 @@ fn node_name(given: Option<String>) -> Result<String, ConfigError> {
     if ok {
         return Ok(name);
     }
-    Err(ConfigError::Value {
-        key: "--name",
-        value: name,
-        why: format!("a node's name has 1 to {NODE_NAME_BYTES_MAX} bytes and no spaces"),
-    })
+    let why = format!("a node's name has 1 to {NODE_NAME_BYTES_MAX} bytes and no spaces");
+    Err(bad_value("--name", name, why))
 }
 
 #[cfg(test)]

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::as_text::serialize_as_text;
 use super::quantity::TypedQuantity;
 
 /// The longest time that a caller may ask to wait for other nodes.
 pub const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The nodes that must confirm an operation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConsistencyLevel {
     /// The node that receives the request.
     #[default]
@@ -84,19 +84,7 @@ impl fmt::Display for ConsistencyLevel {
     }
 }
 
-impl TryFrom<String> for ConsistencyLevel {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<ConsistencyLevel> for String {
-    fn from(level: ConsistencyLevel) -> Self {
-        level.to_string()
-    }
-}
+serialize_as_text!(ConsistencyLevel);
 
 /// A level, and how long to wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use super::as_text::serialize_as_text;
 
 /// The extended attribute that sets the number of copies of one file.
 pub const COPIES_XATTR: &[u8] = b"user.cellfs.copies";
@@ -11,8 +11,7 @@ pub const COPIES_XATTR: &[u8] = b"user.cellfs.copies";
 pub const COPIES_ATTRIBUTE: &str = "copies";
 
 /// A number of copies, as written in a command, an attribute or a setting.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CopyNumber {
     /// Every node with `--keep share` or `--keep all` keeps a copy.
     #[default]
@@ -53,16 +52,4 @@ impl fmt::Display for CopyNumber {
     }
 }
 
-impl TryFrom<String> for CopyNumber {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<CopyNumber> for String {
-    fn from(number: CopyNumber) -> Self {
-        number.to_string()
-    }
-}
+serialize_as_text!(CopyNumber);

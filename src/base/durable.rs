@@ -8,7 +8,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::descriptors::open_with_eviction;
 
@@ -66,6 +66,14 @@ pub fn create_dirs_with_mode(path: &Path, mode: u32) -> io::Result<()> {
 /// # Errors
 /// Fails on I/O errors, leaving either the old or the new file.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let (file, written) = write_beside(path, bytes, mode)?;
+    file.sync_all()?;
+    fs::rename(written, path)?;
+    sync_dir(parent(path))
+}
+
+/// Writes the sibling file that is to replace `path`.
+pub(super) fn write_beside(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(File, PathBuf)> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let temp_path = path.with_file_name(name);
@@ -76,9 +84,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         .mode(mode)
         .open(&temp_path)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    sync_dir(parent(path))
+    Ok((file, temp_path))
 }
 
 #[cfg(test)]

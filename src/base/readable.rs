@@ -1,6 +1,8 @@
 //! Formats sizes, periods and counts for sentences that people read.
 
 /// Formats a size in the units that [`super::size::parse`] reads, such as `1.5 GiB`.
+///
+/// All sizes in the program's output use this function, so a user can type back what was printed.
 #[must_use]
 pub fn format_bytes(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
@@ -24,4 +26,25 @@ pub fn format_seconds(seconds: u64) -> String {
 #[must_use]
 pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
     format!("{count} {}", if count == 1 { singular } else { plural })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::size;
+
+    #[test]
+    fn printed_sizes_can_be_typed_back() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1 << 10, "1.0 KiB"),
+            (3 << 19, "1.5 MiB"),
+            (10 << 30, "10.0 GiB"),
+            (1 << 50, "1024.0 TiB"),
+        ] {
+            assert_eq!(format_bytes(bytes), text);
+            assert_eq!(size::parse(text), Ok(bytes));
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::{ConfigError, ConfigLayer, OneOrMany, suggest};
+use super::{ConfigError, ConfigLayer, OneOrMany};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
@@ -52,7 +52,7 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
         return Err(ConfigError::UnknownKey {
             path: path.to_owned(),
             key: key.clone(),
-            nearest: suggest::nearest(key, &KEYS),
+            nearest: nearest_key(key),
         });
     }
     for (key, value) in &mut table {
@@ -67,6 +67,14 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
         });
     }
     Ok(source)
+}
+
+/// Returns the most similar key, allowing an edit per three letters. Treats `_` as `-`.
+fn nearest_key(typed: &str) -> Option<&'static str> {
+    let typed = typed.to_ascii_lowercase().replace('_', "-");
+    let distances = KEYS.map(|key| (strsim::levenshtein(&typed, key), key));
+    let (distance, key) = distances.into_iter().min()?;
+    (distance <= (key.len() / 3).max(1)).then_some(key)
 }
 
 /// Describes a syntax error without quoting the line, which can contain a secret.

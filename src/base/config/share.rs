@@ -1,6 +1,6 @@
 //! The options that say how a node takes part in the layout.
 
-use super::{ConfigError, ConfigLayer};
+use super::{ConfigError, ConfigLayer, parse_option};
 use crate::base::size;
 
 /// The validated values of `--zone`, `--weight`, `--disk-reserve` and `--rebalance-rate`.
@@ -51,31 +51,13 @@ fn parse_rate(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-pub(super) fn parse_option<T>(
-    key: &'static str,
-    text: Option<&str>,
-    parse: fn(&str) -> Result<T, &'static str>,
-) -> Result<Option<T>, ConfigError> {
-    text.map(parse)
-        .transpose()
-        .map_err(|why| ConfigError::Value {
-            key,
-            value: text.unwrap_or_default().to_owned(),
-            why: why.to_owned(),
-        })
-}
-
 impl ShareOptions {
     pub(super) fn parse(layer: &ConfigLayer) -> Result<Self, ConfigError> {
-        let (reserve, rate) = (
-            layer.disk_reserve.as_deref(),
-            layer.rebalance_rate.as_deref(),
-        );
         Ok(Self {
-            zone: parse_option("--zone", layer.zone.as_deref(), parse_zone)?,
-            weight: parse_option("--weight", layer.weight.as_deref(), parse_weight)?,
-            disk_reserve: parse_option("--disk-reserve", reserve, size::parse)?,
-            rebalance_rate: parse_option("--rebalance-rate", rate, parse_rate)?,
+            zone: parse_option("--zone", &layer.zone, parse_zone)?,
+            weight: parse_option("--weight", &layer.weight, parse_weight)?,
+            disk_reserve: parse_option("--disk-reserve", &layer.disk_reserve, size::parse)?,
+            rebalance_rate: parse_option("--rebalance-rate", &layer.rebalance_rate, parse_rate)?,
         })
     }
 }
