@@ -21,7 +21,8 @@ use super::{Volume, VolumeResult};
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
-use crate::base::{durable, format, ref_name};
+use crate::base::state_file::StateFormat;
+use crate::base::{format, ref_name};
 use crate::model::evidence::ContentEvidence;
 use crate::model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
 use crate::model::record::cache::TrieCache;
@@ -38,6 +39,7 @@ use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 /// Cache size for trie nodes during an update.
 const NODES_BYTES_MAX: usize = 4 << 20;
 const LIFETIMES_FILE: &str = "lifetimes";
+const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::GAPS);
 
 /// The history of one piece of content.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -295,14 +297,8 @@ impl VersionIndex {
     /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.
     fn load(volume: &Volume) -> Self {
         let removals = volume.repo.removals();
-        let bytes = std::fs::read(volume.dir.join(LIFETIMES_FILE)).unwrap_or_default();
-        let body = bytes
-            .split_last_chunk()
-            .filter(|(body, sum)| **sum == crc32fast::hash(body).to_le_bytes());
-        let body = body.and_then(|(body, _)| body.strip_prefix(&[format::GAPS]));
-        let saved: Vec<([u8; 32], ContentHistory)> = body
-            .and_then(|it| postcard::from_bytes(it).ok())
-            .unwrap_or_default();
+        let saved: Vec<([u8; 32], ContentHistory)> =
+            LIFETIMES_FORMAT.read_or_default(&volume.dir.join(LIFETIMES_FILE));
         let mut contents = HashMap::new();
         for (sha256, mut history) in saved {
             // A prune keeps the manifests of all content that the node stores.
@@ -345,14 +341,7 @@ impl VersionIndex {
             .iter()
             .map(|(sha256, it)| (sha256.0, it))
             .collect();
-        let mut bytes =
-            postcard::to_extend(&all, vec![format::GAPS]).map_err(std::io::Error::other)?;
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        Ok(durable::replace(
-            &volume.dir.join(LIFETIMES_FILE),
-            &bytes,
-            0o600,
-        )?)
+        Ok(LIFETIMES_FORMAT.write(&volume.dir.join(LIFETIMES_FILE), &all)?)
     }
 
     fn lifetime_mut(

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::{KeptSnapshot, oid_list};
 use super::model::maybe_oid_bytes;
+use crate::base::format;
 use crate::base::id::Oid;
-use crate::base::{durable, format};
+use crate::base::state_file::StateFormat;
 
 const FILE_NAME: &str = "cellfs-local-history";
+const FILE_FORMAT: StateFormat = StateFormat::new(format::GAPS);
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,13 +41,7 @@ impl LocalHistory {
     /// Reads the file of a repository. A missing or damaged file names nothing.
     #[must_use]
     pub fn load(repo: &Path) -> Self {
-        let bytes = std::fs::read(repo.join(FILE_NAME)).unwrap_or_default();
-        let intact = bytes
-            .split_last_chunk()
-            .filter(|(body, sum)| **sum == crc32fast::hash(body).to_le_bytes());
-        let body = intact.and_then(|(body, _)| body.strip_prefix(&[format::GAPS]));
-        body.and_then(|it| postcard::from_bytes(it).ok())
-            .unwrap_or_default()
+        FILE_FORMAT.read_or_default(&repo.join(FILE_NAME))
     }
 
     /// Durably replaces the file of a repository.
@@ -56,9 +52,7 @@ impl LocalHistory {
         if *self == Self::load(repo) {
             return Ok(());
         }
-        let mut bytes = postcard::to_extend(self, vec![format::GAPS]).map_err(io::Error::other)?;
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        durable::replace(&repo.join(FILE_NAME), &bytes, 0o600)
+        FILE_FORMAT.write(&repo.join(FILE_NAME), self)
     }
 
     /// Returns whether the node keeps no more than the cut does.

@@ -19,13 +19,13 @@ use super::statement::{
     MemberCertificate, NODE_NAME_BYTES_MAX, SignedStatement, StatementBody, is_valid_name,
 };
 use super::ticket::ADDRS_MAX;
-use super::wire;
 use crate::base::clock;
-use crate::base::durable;
+use crate::base::format;
 use crate::base::id::NodeId;
+use crate::base::state_file::StateFormat;
 
-/// Maximum size of a file in `cell/`.
-const FILE_BYTES_MAX: usize = 64 << 20;
+/// The format of the membership files.
+const FILE_FORMAT: StateFormat = StateFormat::new(format::CELL).with_blake3();
 /// Maximum number of nodes in the address book.
 const BOOK_NODES_MAX: usize = 16_384;
 
@@ -232,25 +232,17 @@ pub(crate) fn book_bytes(book: &AddressBook) -> Vec<u8> {
     checked_bytes(&bounded)
 }
 
-/// Encodes a value, prefixed with a checksum.
+/// Encodes the content of a membership file.
 pub(crate) fn checked_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    let body = wire::encode(value);
-    [&blake3::hash(&body).as_bytes()[..], &body].concat()
+    FILE_FORMAT.encode(value)
 }
 
 /// Reads a file encoded by [`checked_bytes`].
 pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PeersError> {
-    let Some(bytes) = files::read(path, FILE_BYTES_MAX)? else {
-        return Ok(None);
-    };
-    let (sum, body) = bytes
-        .split_first_chunk::<32>()
-        .ok_or_else(|| files::damaged(path, "too short"))?;
-    if blake3::hash(body).as_bytes() != sum {
-        return Err(files::damaged(path, "its checksum is wrong"));
-    }
-    let value = wire::decode(body).map_err(|e| files::damaged(path, e))?;
-    Ok(Some(value))
+    FILE_FORMAT.read(path).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => files::damaged(path, error),
+        _ => PeersError::file("read", path, error),
+    })
 }
 
 /// Returns a generation above `last`. Its low bits are the Unix time, so that a node that was restored
@@ -271,7 +263,7 @@ pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
     let path = paths.generation();
     let last: u64 = read_checked(&path)?.unwrap_or(0);
     let next = generation_after(last, clock::now_ms() / 1000);
-    match durable::replace(&path, &checked_bytes(&next), 0o600) {
+    match FILE_FORMAT.write(&path, &next) {
         // The clock alone keeps generations increasing, unless set back before the next start.
         Err(e) if e.kind() == ErrorKind::StorageFull => {
             tracing::warn!(error = %e, "cannot save the generation number");
