@@ -5,9 +5,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cellfs::control::client::ControlClient;
+use cellfs::control::wire::RestartCommand;
 
 use crate::harness::{
-    self, RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
 };
 use crate::programs::FsxRun;
 
@@ -63,11 +64,9 @@ fn check(a: &RunningNode, b: &RunningNode, times: usize) {
     }
 }
 
+#[needs::fuse]
 #[test]
 fn open_files_survive_restart() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
@@ -99,11 +98,9 @@ fn open_files_survive_restart() {
     git::fsck(&repo);
 }
 
+#[needs::fuse]
 #[test]
 fn fsx_notices_no_restart() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::with_timeout(Duration::from_secs(1200));
     let nodes = lab.cell(2);
     let most = rounds("CELLFS_TEST_RESTARTS", 4);
@@ -122,11 +119,9 @@ fn fsx_notices_no_restart() {
     nodes.into_iter().for_each(|n| drop(n.stop()));
 }
 
+#[needs::fuse]
 #[test]
 fn a_kill_after_a_restart_loses_nothing() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
@@ -156,11 +151,9 @@ fn a_kill_after_a_restart_loses_nothing() {
     b.stop();
 }
 
+#[needs::fuse]
 #[test]
 fn restart_rejects_an_unusable_binary() {
-    if !harness::fuse() {
-        return;
-    }
     let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "text");
@@ -168,8 +161,11 @@ fn restart_rejects_an_unusable_binary() {
         ("/bin/true", "it is not a cellfs binary"),
         ("/nowhere", "No such file"),
     ] {
-        let client = ControlClient::connect(a.state()).expect("it answers");
-        let e = client.restart(other.into()).expect_err("it cannot");
+        let mut client = ControlClient::connect(a.state()).expect("it answers");
+        let program = other.into();
+        let e = client
+            .call(&RestartCommand { program })
+            .expect_err("it cannot");
         assert!(e.what.contains(why), "{e:?}");
         assert!(e.hint.is_some_and(|h| h.contains("cellfs umount --all")));
         a.write("f", other);

@@ -16,6 +16,7 @@ const TOP_LEVEL: &[&str] = &[
     "LICENSE-APACHE",
     "LICENSE-MIT",
     "README.md",
+    "benches",
     "clippy.toml",
     "deny.toml",
     "derive",
@@ -26,6 +27,7 @@ const TOP_LEVEL: &[&str] = &[
     "packaging",
     "rust-toolchain.toml",
     "src",
+    "testkit",
 ];
 
 /// Banned text, with advice. The patterns are split so that the list does not match itself.
@@ -70,7 +72,7 @@ fn every_file_is_declared_as_a_module() {
         let Some((dir, name)) = file.path.rsplit_once('/') else {
             continue;
         };
-        if matches!(name, "main.rs" | "lib.rs") || dir == "examples" {
+        if matches!(name, "main.rs" | "lib.rs" | "mod.rs") || dir == "examples" {
             continue;
         }
         let by_name = format!("mod {};", name.trim_end_matches(".rs"));
@@ -78,7 +80,7 @@ fn every_file_is_declared_as_a_module() {
         let declared = files
             .iter()
             .any(|other| match other.path.strip_prefix(dir) {
-                Some(".rs" | "/lib.rs" | "/main.rs") => {
+                Some(".rs" | "/lib.rs" | "/main.rs" | "/mod.rs") => {
                     let code = strip_comments(&other.text);
                     code.contains(&by_name) || code.contains(&by_path)
                 }

@@ -17,12 +17,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tempfile::TempDir;
+use testkit::noise;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::network::peers::{
-    CellMembership, NodeKey, PeerConfig, PeerRequestHandler, RecvStream, SendStream,
+    CellMembership, PeerConfig, PeerRequestHandler, RecvStream, SendStream,
 };
+use crate::network::test_kit::loopback_config as config;
 use crate::network::transfer::scheduler::wire::{DeltaHeader, GIVEN, SPLICED, TransferRequest};
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::ManifestNodeKind;
@@ -34,15 +36,6 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn volume() -> VolumeName {
     "cell".parse().unwrap()
-}
-
-/// Returns deterministic pseudo-random bytes.
-fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut out = vec![0; len];
-    let mut hash = blake3::Hasher::new();
-    hash.update(&seed.to_le_bytes());
-    hash.finalize_xof().fill(&mut out);
-    out
 }
 
 /// The chunk store and git objects of a test volume.
@@ -176,14 +169,6 @@ struct TransferTestNode {
     running: tokio::task::JoinHandle<()>,
     asked: Arc<AtomicU64>,
     behavior: ServerBehavior,
-}
-
-fn config(dir: &TempDir, name: &str) -> PeerConfig {
-    let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
-    let listen = "127.0.0.1:0".parse().unwrap();
-    let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
-    config.gossip_interval = Duration::from_millis(100);
-    config
 }
 
 impl TransferTestNode {

@@ -1,0 +1,147 @@
+//! The commands `cellfs mirror add`, `list` and `remove`.
+
+use std::io::{self, BufRead, Read};
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{
+    TextTable, print_json, print_json_list, print_line, print_note, print_raw, short_id,
+};
+use super::paths::quoted;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, SecretText, StatusCommand,
+};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum MirrorSubcommand {
+    /// Pull from or push to a git repository on a server; replaces a mirror with the same URL
+    Add(AddMirrorArgs),
+    /// List the cell's mirrors and their state
+    List(OutputArgs),
+    /// Stop using a mirror; both sides keep their commits
+    Remove {
+        /// The mirror's id or URL
+        mirror: String,
+        #[command(flatten)]
+        show: OutputArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("direction").required(true).multiple(true)))]
+pub(super) struct AddMirrorArgs {
+    /// An https, http, ssh or git URL; `-` reads it from standard input, which hides a password
+    url: String,
+    /// Merge the server's commits and tags, after each webhook and every 5 minutes
+    #[arg(long, group = "direction")]
+    pull: bool,
+    /// Send the default branch and the tags after each change
+    #[arg(long, group = "direction")]
+    push: bool,
+    /// The branch on the server [default: the name of the default branch]
+    #[arg(long, value_name = "NAME")]
+    branch: Option<String>,
+    /// Read the webhook's secret from this file [default: a random secret]
+    #[arg(long, value_name = "FILE", requires = "pull")]
+    secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
+    match command {
+        MirrorSubcommand::Add(args) => {
+            let change = args.show.call(&add_command(&args)?)?;
+            print_change(&change, "added", args.show.json)
+        }
+        MirrorSubcommand::Remove { mirror, show } => {
+            let mirror = SecretText(mirror);
+            let change = show.call(&RemoveMirrorCommand { mirror })?;
+            print_change(&change, "removed", show.json)
+        }
+        MirrorSubcommand::List(show) => {
+            let mirrors = show.call(&StatusCommand)?.mirrors;
+            match show.json {
+                true => print_json_list("mirrors", &mirrors),
+                false => print_mirrors(&mirrors),
+            }
+        }
+    }
+}
+
+fn read_first_line(input: impl Read) -> io::Result<SecretText> {
+    let mut line = String::new();
+    io::BufReader::new(input.take(4096)).read_line(&mut line)?;
+    let line = line.trim_start_matches('\u{feff}').trim();
+    Ok(SecretText(line.to_owned()))
+}
+
+fn add_command(args: &AddMirrorArgs) -> CommandResult<AddMirrorCommand> {
+    let url = match args.url.as_str() {
+        "-" => read_first_line(io::stdin()).map_err(CommandError::failed)?,
+        url => SecretText(url.trim().to_owned()),
+    };
+    let read_secret = |file: &PathBuf| {
+        let secret = std::fs::File::open(file).and_then(read_first_line);
+        secret.map_err(|error| CommandError::failed(format!("{}: {error}", quoted(file))))
+    };
+    Ok(AddMirrorCommand {
+        volume: args.volume.name()?,
+        url,
+        pull: args.pull,
+        push: args.push,
+        branch: args.branch.clone(),
+        secret: args.secret_file.as_ref().map(read_secret).transpose()?,
+    })
+}
+
+fn print_change(change: &MirrorChange, verb: &str, json: bool) -> CommandResult<()> {
+    if json {
+        return print_json(change);
+    }
+    let mirror = &change.mirror;
+    let (id, url, volume) = (&mirror.id, &mirror.url, &mirror.volume);
+    print_line(format!("{verb} mirror {id} of volume {volume}: {url}"))?;
+    if let Some(SecretText(secret)) = &change.secret {
+        print_line(format!("webhook  POST /v1/hooks/{volume} on any node"))?;
+        print_raw(format!("secret   {secret}"))?;
+    }
+    if let Some(note) = &change.note {
+        print_note(format!("Warning: {note}"));
+    }
+    if !change.unconfirmed.is_empty() {
+        let names = change.unconfirmed.join(", ");
+        print_note(format!(
+            "Note: these members have not confirmed yet: {names}"
+        ));
+    }
+    Ok(())
+}
+
+/// Prints a table of mirrors, followed by their messages.
+pub(super) fn print_mirrors(mirrors: &[MirrorStatus]) -> CommandResult<()> {
+    TextTable::new(mirrors)
+        .column("MIRROR", |it| &it.id)
+        .column("VOLUME", |it| &it.volume)
+        .column("DIRECTION", |it| match (it.pull, it.push) {
+            (true, true) => "pull,push",
+            (true, false) => "pull",
+            (false, _) => "push",
+        })
+        .column("STATE", |it| &it.state)
+        .optional("NODE", |it| it.node.as_ref())
+        .optional("COMMIT", |it| it.commit.as_deref().map(short_id))
+        .column("URL", |it| &it.url)
+        .print()?;
+    for mirror in mirrors {
+        if let Some(message) = &mirror.message {
+            print_line(format!("mirror {}: {message}", mirror.id))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! Terminal output and prompts while a node starts.
+
+use std::collections::VecDeque;
+use std::io::{self, IsTerminal, Write};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use super::output::{confirm, or_text, print_line, print_note, print_raw, size};
+use super::paths::quoted;
+use crate::control::failure::CommandResult;
+use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
+use crate::control::wire::SyncProgress;
+
+/// Delay before showing progress.
+const INITIAL_DELAY: Duration = Duration::from_millis(250);
+/// The averaging window for the rate.
+const RATE_WINDOW: Duration = Duration::from_secs(4);
+/// Minimum time between redraws.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(34);
+
+/// Shows startup events to the user. Draws progress only on a terminal.
+#[derive(Debug)]
+pub(super) struct StartupScreen {
+    begin: Instant,
+    drawn: Mutex<Option<Instant>>,
+    meter: Mutex<RateMeter>,
+}
+
+/// Measures bytes per second over a sliding window.
+#[derive(Debug, Default)]
+struct RateMeter(VecDeque<(Instant, u64)>);
+
+impl RateMeter {
+    /// Records the byte total. Returns the rate once time has passed since the first sample.
+    fn record(&mut self, now: Instant, bytes: u64) -> Option<u64> {
+        if self.0.back().is_some_and(|(_, b)| *b > bytes) {
+            // A lower total means a new fetch has started.
+            self.0.clear();
+        }
+        while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > RATE_WINDOW) {
+            self.0.pop_front();
+        }
+        let due = self
+            .0
+            .back()
+            .is_none_or(|(t, _)| now - *t >= RATE_WINDOW / 16);
+        if due {
+            self.0.push_back((now, bytes));
+        }
+        let (first, before) = *self.0.front()?;
+        let ms = u64::try_from((now - first).as_millis()).ok()?;
+        (bytes - before).saturating_mul(1000).checked_div(ms)
+    }
+}
+
+impl StartupScreen {
+    pub(super) fn new() -> Self {
+        Self {
+            begin: Instant::now(),
+            drawn: Mutex::new(None),
+            meter: Mutex::default(),
+        }
+    }
+
+    fn draw(&self, p: &SyncProgress) {
+        let (Ok(mut drawn), Ok(mut meter)) = (self.drawn.lock(), self.meter.lock()) else {
+            return;
+        };
+        let rate = meter.record(Instant::now(), p.bytes_done);
+        let due = drawn.map_or(self.begin + INITIAL_DELAY, |d| d + REDRAW_INTERVAL);
+        if Instant::now() < due || !io::stderr().is_terminal() {
+            return;
+        }
+        *drawn = Some(Instant::now());
+        let _ = write!(
+            io::stderr(),
+            "\r\x1b[2Ksyncing: {}",
+            describe_fetch(p, rate)
+        );
+    }
+
+    /// Erases the progress line before further output.
+    fn clear(&self) {
+        if let Ok(mut drawn) = self.drawn.lock()
+            && drawn.take().is_some()
+        {
+            let _ = write!(io::stderr(), "\r\x1b[2K");
+        }
+    }
+}
+
+/// Formats a fetch's progress. `rate` is in bytes per second.
+pub(super) fn describe_fetch(p: &SyncProgress, rate: Option<u64>) -> String {
+    let done = p.objects_done.min(p.objects_total);
+    let Some(percent) = (done * 100).checked_div(p.objects_total) else {
+        return "waiting for the object count".to_owned();
+    };
+    let rate = rate.map_or_else(String::new, |r| format!(", {}/s", size(r)));
+    format!(
+        "{percent}%, {done} of {} objects, {}{rate}",
+        p.objects_total,
+        size(p.bytes_done)
+    )
+}
+
+impl StartupListener for StartupScreen {
+    fn notify(&self, event: &StartupEvent) {
+        match event {
+            StartupEvent::Sync(p) => self.draw(p),
+            StartupEvent::Note { text } => {
+                self.clear();
+                print_note(text);
+            }
+            StartupEvent::Ready(ready) => {
+                self.clear();
+                let _ = print_ready_info(ready);
+            }
+            // The command prints the error on exit.
+            StartupEvent::Failed(_) => self.clear(),
+            StartupEvent::Confirm { .. } => {}
+        }
+    }
+
+    fn confirm_code(&self, code: &str) -> Option<bool> {
+        self.clear();
+        if !io::stdin().is_terminal() {
+            // The refusal that follows shows the code.
+            return None;
+        }
+        print_note(format!("pairing code: {code}"));
+        print_note(
+            "`cellfs members` on a node of the cell must show the same code; let this node in \
+             there with: cellfs admit CODE",
+        );
+        Some(confirm("The same code there?"))
+    }
+}
+
+/// Prints the node id, the join command and, last, the git URL.
+pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
+    print_line(format!("node {}", ready.node))?;
+    if let Some(ticket) = &ready.join {
+        let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
+        print_raw(format!("join cellfs mount {dir} --join {ticket}"))?;
+    }
+    if let Some(url) = &ready.url {
+        print_line(format!("git {url}"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_one_short_line() {
+        let mut p = SyncProgress {
+            objects_done: 50,
+            objects_total: 200,
+            bytes_done: 12_345_678,
+            from: String::new(),
+        };
+        assert_eq!(
+            describe_fetch(&p, Some(345_000)),
+            "25%, 50 of 200 objects, 12.3 MB, 345 kB/s"
+        );
+        p.objects_total = 0;
+        assert_eq!(describe_fetch(&p, None), "waiting for the object count");
+    }
+
+    #[test]
+    fn rate_covers_only_the_recent_window() {
+        let mut meter = RateMeter::default();
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        assert_eq!(meter.record(at(0), 0), None);
+        assert_eq!(meter.record(at(1_000), 1_000_000), Some(1_000_000));
+        for s in 2..=60 {
+            meter.record(at(s * 1_000), 1_000_000 + (s - 1) * 5_000);
+        }
+        let rate = meter.record(at(61_000), 1_300_000).expect("a rate");
+        assert!((4_900..5_100).contains(&rate), "{rate}");
+        assert!(meter.0.len() < 40);
+        assert_eq!(meter.record(at(62_000), 10), None, "another fetch");
+    }
+}
