@@ -1,4 +1,4 @@
-//! `cellfs status`, with its flags `--check` and `--follow`.
+//! `cellfs status`, with its flags `--check`, `--follow` and `--jobs`.
 
 mod follow;
 
@@ -8,9 +8,12 @@ use clap::Args;
 
 use super::args::OutputArgs;
 use super::mirrors::print_mirrors;
-use super::output::{TextTable, byte_size, or_text, print_json, print_line, short_id};
+use super::output::{
+    TextTable, byte_size, format_time, or_text, print_json, print_json_list, print_line, short_id,
+};
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
+use crate::base::jobs::JobReport;
 use crate::base::readable::format_count;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
@@ -26,6 +29,9 @@ pub(super) struct StatusArgs {
     /// Print green, yellow or red with the reasons, and exit with 0, 6 or 7
     #[arg(long, conflicts_with = "follow")]
     check: bool,
+    /// List the background jobs with their state, last run and last error
+    #[arg(long, conflicts_with_all = ["follow", "check"])]
+    jobs: bool,
     #[command(flatten)]
     show: OutputArgs,
 }
@@ -39,6 +45,9 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
         return print_health(&client.call(&HealthCommand)?, args.show.json);
     }
     let status = client.call(&StatusCommand)?;
+    if args.jobs {
+        return print_jobs(&status.jobs, args.show.json);
+    }
     if args.show.json {
         return print_json(&status);
     }
@@ -134,6 +143,29 @@ fn print_tables(status: &NodeStatus) -> CommandResult<()> {
         print_line("")?;
     }
     print_mirrors(&status.mirrors)
+}
+
+fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
+    // Every node that reports its jobs has some.
+    if jobs.is_empty() {
+        let failure = CommandError::usage("the running node is too old to report its jobs");
+        return Err(failure.hint("upgrade it to this program: cellfs restart"));
+    }
+    if json {
+        return print_json_list("jobs", jobs);
+    }
+    let describe_error = |job: &JobReport| {
+        let (time, error) = (job.last_error_time?, job.last_error.as_ref()?);
+        Some(format!("{}: {error}", format_time(time)))
+    };
+    TextTable::new(jobs)
+        .column("JOB", |it| &it.name)
+        .column("STATE", |it| it.state)
+        .column("LAST RUN", |it| or_text(it.last_run.map(format_time), "-"))
+        .column("ERRORS", |it| it.errors)
+        .column("PANICS", |it| it.panics)
+        .optional("LAST ERROR", describe_error)
+        .print()
 }
 
 /// Prints the health, and fails with the exit code of its color unless it is green.
