@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use testkit::SeededRng;
+
 use super::{DAY_MS, HOUR_MS, stamp};
 use crate::base::commit_time::CommitTimes;
 use crate::base::id::{BranchId, NodeId, VolumeName};
@@ -56,7 +58,7 @@ struct RetentionNode {
 }
 
 pub(super) struct RetentionWorld {
-    random: u64,
+    rng: SeededRng,
     mutant: Option<RetentionMutant>,
     volume: VolumeName,
     now_ms: u64,
@@ -93,7 +95,7 @@ impl RetentionWorld {
     /// Runs random steps, then reunites the cell. Returns the first violation.
     pub(super) fn run(seed: u64, mutant: Option<RetentionMutant>) -> Result<(), String> {
         let mut world = Self {
-            random: seed,
+            rng: SeededRng::new(seed),
             mutant,
             volume: "cell".parse().unwrap(),
             now_ms: DAY_MS,
@@ -108,8 +110,7 @@ impl RetentionWorld {
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        self.random = (self.random.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
-        usize::try_from(self.random >> 33).unwrap() % bound
+        self.rng.below(bound)
     }
 
     fn is(&self, mutant: RetentionMutant) -> bool {

@@ -1,7 +1,8 @@
 //! Seeded simulations. Safety: drops never reduce the copies below the requirement. Liveness: once
 //! faults stop, every promise ends and every permitted drop happens.
 
-use super::PromiseTestRng;
+use testkit::SeededRng;
+
 use super::world::{PromiseSim, PromiseSimPlan, PromiseSimStats};
 
 fn env_number(name: &str) -> Option<u64> {
@@ -10,7 +11,7 @@ fn env_number(name: &str) -> Option<u64> {
 
 /// The holders of the only two copies try to drop simultaneously.
 fn two(seed: u64) -> PromiseSimPlan {
-    let mut c = PromiseTestRng(seed);
+    let mut c = SeededRng::new(seed);
     PromiseSimPlan {
         nodes: 2,
         files: 1,
@@ -28,14 +29,14 @@ fn two(seed: u64) -> PromiseSimPlan {
 
 /// A random mix of cell sizes and faults.
 fn mixed(seed: u64) -> PromiseSimPlan {
-    let mut c = PromiseTestRng(seed);
-    let nodes = 2 + c.index(6);
-    let often = |c: &mut PromiseTestRng, n: u64| if c.one_in(2) { 0 } else { 1 + c.below(n) };
+    let mut c = SeededRng::new(seed);
+    let nodes = 2 + c.below(6);
+    let often = |c: &mut SeededRng, n: u64| if c.one_in(2) { 0 } else { 1 + c.below(n) };
     PromiseSimPlan {
         nodes,
-        files: 1 + u8::try_from(c.below(2)).unwrap(),
-        holders: 1 + c.index(nodes),
-        wanted: 1 + u32::try_from(c.below(3)).unwrap(),
+        files: 1 + c.below(2),
+        holders: 1 + c.below(nodes),
+        wanted: 1 + c.below(3),
         fault_duration: 5000 + c.below(15_000),
         lost: c.one_of(&[0, 20, 8, 3]),
         twice: c.one_of(&[0, 10, 2]),

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use super::PromiseTestRng;
+use testkit::SeededRng;
+
 use crate::base::id::NodeId;
 use crate::services::copies::promises::machine::{
     CopyInput, CopyOutput, PromiseMachine, PromiseTable,
@@ -112,7 +113,7 @@ pub(super) struct PromiseSimStats {
 
 pub(super) struct PromiseSim {
     plan: PromiseSimPlan,
-    pub(super) rng: PromiseTestRng,
+    pub(super) rng: SeededRng,
     now: u64,
     queue: BTreeMap<(u64, u64), PromiseSimEvent>,
     queued: u64,
@@ -136,7 +137,7 @@ fn index(id: NodeId) -> usize {
 impl PromiseSim {
     pub(super) fn new(seed: u64, plan: PromiseSimPlan) -> Self {
         let mut w = Self {
-            rng: PromiseTestRng(seed),
+            rng: SeededRng::new(seed),
             now: 0,
             queue: BTreeMap::new(),
             queued: 0,
@@ -168,7 +169,7 @@ impl PromiseSim {
         for f in 0..w.plan.files {
             let mut all: Vec<usize> = (0..w.plan.nodes).collect();
             for _ in 0..w.plan.holders {
-                let n = w.rng.index(all.len());
+                let n = w.rng.below(all.len());
                 let n = all.swap_remove(n);
                 w.nodes[n].holds.insert(f);
                 if w.plan.holders <= 2 || !w.rng.one_in(5) {
@@ -195,7 +196,7 @@ impl PromiseSim {
             ..
         } = self.plan;
         for _ in 0..cuts {
-            let (a, b) = (self.rng.index(nodes), self.rng.index(nodes));
+            let (a, b) = (self.rng.below(nodes), self.rng.below(nodes));
             let at = self.rng.below(storm);
             let back = at + self.rng.below(storm);
             let both = self.rng.one_in(2);
@@ -212,20 +213,20 @@ impl PromiseSim {
             }
         }
         for _ in 0..crashes {
-            let n = self.rng.index(nodes);
+            let n = self.rng.below(nodes);
             let at = self.rng.below(storm);
             let back = at + self.rng.below(storm / 4);
             self.at(at, PromiseSimEvent::Crash(n));
             self.at(back, PromiseSimEvent::Start(n));
         }
         for _ in 0..fetches {
-            let n = self.rng.index(nodes);
+            let n = self.rng.below(nodes);
             let at = self.rng.below(storm);
             let f = u8::try_from(self.rng.below(u64::from(self.plan.files))).unwrap();
             self.at(at, PromiseSimEvent::Fetch(n, f));
         }
         for _ in 0..forgotten {
-            let n = self.rng.index(nodes);
+            let n = self.rng.below(nodes);
             let at = self.rng.below(storm);
             self.at(at, PromiseSimEvent::Forget(n));
         }
