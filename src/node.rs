@@ -14,7 +14,6 @@ mod join;
 mod lfs_host;
 mod observer_host;
 mod restart;
-mod serve;
 mod start;
 
 use std::path::Path;

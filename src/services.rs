@@ -16,7 +16,6 @@ pub(crate) mod messages;
 pub(crate) mod mirrors;
 pub(crate) mod objects;
 pub(crate) mod replication;
-pub(crate) mod request_wire;
 pub(crate) mod retention;
 pub(crate) mod roles;
 pub(crate) mod settings;

@@ -40,6 +40,8 @@ pub const SETTINGS_EXCHANGE: Duration = Duration::from_secs(120);
 pub const ENUMERATION: Duration = Duration::from_secs(600);
 /// A member that reads its copy of a file before it promises to keep the copy.
 pub const PROMISE: Duration = Duration::from_secs(600);
+/// A member that stores a write and syncs its disk. The deadline of the writer is usually shorter.
+pub const DURABILITY: Duration = Duration::from_secs(600);
 /// A connection on which no packet arrives. QUIC allows at least three round trips.
 pub const CONNECTION: Duration = Duration::from_secs(8);
 

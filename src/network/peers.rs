@@ -218,17 +218,6 @@ impl PeerNetwork {
         Ok(())
     }
 
-    /// Opens a bidirectional stream to a member's [`PeerRequestHandler`].
-    ///
-    /// # Errors
-    /// Fails if the member is not connected or the connection breaks.
-    pub async fn request(&self, peer: NodeId) -> Result<(SendStream, RecvStream), PeersError> {
-        let link = self.core.link(peer).ok_or(PeersError::NotConnected(peer))?;
-        link.open_request(LinkRequestKind::Application)
-            .await
-            .map_err(|_| PeersError::NotConnected(peer))
-    }
-
     /// Opens a stream to a member's [`PeerRequestHandler`], if the member is connected.
     pub(super) async fn open_stream(&self, peer: NodeId) -> Option<(SendStream, RecvStream)> {
         let link = self.core.link(peer)?;

@@ -5,7 +5,7 @@
 //! If more than one value follows the request, [`PeerNetwork::open`] and
 //! [`RequestTable::serve_streams`] hand over the streams after the request.
 //!
-//! Each request has a stream of its own, and begins with a [`frame`] whose prefix is its kind.
+//! Each request has a stream of its own, and begins with a frame whose prefix is its kind.
 //!
 //! Invariants: a request or an answer above its limit is not read. A timeout limits the silence of the
 //! other side, never the duration. Threads: the runtime.
@@ -18,8 +18,8 @@ mod tests;
 use std::io;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
@@ -30,6 +30,12 @@ use self::table::{ANSWER_FOLLOWS, STILL_WORKING};
 use super::frame;
 use super::peers::{PeerNetwork, PeerSilent, RecvStream, SendStream, limit_silence};
 use crate::base::id::NodeId;
+use crate::base::limit::VOLUME_NAME_BYTES_MAX;
+
+/// The most bytes of an encoded volume name, with which most requests begin.
+pub const NAME_BYTES_MAX: usize = 1 + VOLUME_NAME_BYTES_MAX;
+/// The limit of a request with a list that has no limit of its own, such as the heads of a volume.
+pub const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// A request to a member. Its postcard encoding is the body of the request, so a released type cannot
 /// gain fields.
@@ -56,6 +62,23 @@ pub struct RequestStreams {
     pub to: SendStream,
     /// Brings bytes from the other side.
     pub from: RecvStream,
+}
+
+/// A value that travels as JSON text, so that it can gain fields in later releases.
+#[derive(Debug)]
+pub struct JsonText<T>(pub T);
+
+impl<T: Serialize> Serialize for JsonText<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&serde_json::to_string(&self.0).map_err(ser::Error::custom)?)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for JsonText<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let value = serde_json::from_str(&String::deserialize(from)?);
+        value.map(Self).map_err(de::Error::custom)
+    }
 }
 
 /// Why a request got no answer.

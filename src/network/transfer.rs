@@ -1,26 +1,27 @@
 //! Transfers large-file content between nodes: network, disk and clock for the chunk scheduler.
 //!
-//! A reader lacking chunks calls [`TransferService::fetch`] and blocks. [`TransferService::keep`]
+//! A reader lacking chunks calls [`TransferService::download_range`] and blocks. [`TransferService::keep`]
 //! downloads whole files in the background. Chunks of retained files go into containers, and the
 //! remaining chunks into packs. A changed chunk arrives as a delta (`chunk::splice`) against chunks
-//! of the previous version. [`TransferService::serve`] answers members' requests.
+//! of the previous version. [`TransferService::serve_requests`] adds the handlers of members' requests.
 //!
 //! Invariants: only flushed chunks are advertised to peers. A chunk counts as present only after
 //! the store has hashed and accepted the chunk. Memory is bounded: downloads roughly by
 //! `IN_FLIGHT_BYTES_MAX`, uploads by `SERVED_MAX`, delta bases by `SPLICERS` and `WRITERS`, and
 //! manifests by `LOADED_CHUNKS_MAX`, unless a single file exceeds the limit.
 //!
-//! Tasks, on the node's runtime: the driver, and a task per chunk being downloaded or uploaded.
+//! Tasks, on the node's runtime: the coordinator, and a task per chunk being downloaded or uploaded.
 //! Disk access runs on blocking threads, with at most `WRITERS` writing.
 
+mod coordinator;
 mod delta_bases;
 mod download;
-mod driver;
 mod entry;
-pub mod scheduler;
+mod scheduler;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -32,20 +33,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use self::coordinator::StandingOrders;
 use self::entry::DownloadEntry;
+pub use self::scheduler::DownloadPace;
+pub use self::upload::PRIORITY_BELOW_READERS;
 use self::upload::UploadLimiter;
-pub use self::upload::{PRIORITY_BELOW_READERS, read_request};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::interrupt;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::network::peers::PeerNetwork;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::{ChunkFailure, DownloadId, DownloadPace};
+use crate::network::transfer::scheduler::{ChunkFailure, DownloadId};
 use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::store::ChunkStore;
 use crate::storage::git::objects::ObjectStore;
 
-/// Capacity of the driver's queue. Senders block when the queue is full.
+/// Capacity of the coordinator's queue. Senders block when the queue is full.
 const QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of files queued for download. Further files are skipped until requested again.
 const KEEP_MAX: usize = 1 << 20;
@@ -55,7 +58,7 @@ const LOADED_CHUNKS_MAX: usize = 1 << 20;
 const WRITERS: usize = 4;
 /// Maximum number of chunks that are compressed or turned into deltas at once.
 const SPLICERS: usize = 2;
-/// Extra wait past a deadline, so the caller gets the driver's specific error instead of a timeout.
+/// Extra wait past a deadline, so the caller gets the coordinator's specific error instead of a timeout.
 const GRACE: Duration = Duration::from_millis(500);
 
 /// The volumes' manifests and chunk stores, as needed by transfers.
@@ -67,22 +70,15 @@ pub trait TransferStorage: Send + Sync + 'static {
     fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>>;
 
     /// Called when a file is complete and durable.
-    fn on_complete(&self, volume: &VolumeName, head: &Oid) {
-        let _counts_anyway = (volume, head);
-    }
+    fn on_complete(&self, volume: &VolumeName, head: &Oid);
 
     /// Called when `new` has become a container. The container of `old` may be released if `new`
     /// holds most of the content.
-    fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
-        let _all_stay = (volume, old, new);
-    }
+    fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid);
 
     /// Returns whether a file is only cached. Fetched chunks then go into a container, to be
     /// evicted together.
-    fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
-        let _all_are_kept = (volume, head);
-        false
-    }
+    fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool;
 }
 
 /// The content did not arrive in time, or no peer has the content.
@@ -151,13 +147,13 @@ pub enum DownloadPurpose {
 /// Identifies a large file by volume and manifest head.
 type TransferKey = (VolumeName, Oid);
 
-/// A message to the driver task.
+/// A message to the coordinator task.
 #[derive(Debug)]
 enum TransferMessage {
     Keep(VolumeName, Vec<(Oid, Option<Oid>)>, DownloadPurpose),
     Pace(DownloadPace),
     Unkeep(VolumeName, Vec<Oid>),
-    Fetch(RangeRequest),
+    Range(RangeRequest),
     Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
     Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
     /// A chunk request finished, with the number of bytes received or a failure.
@@ -195,7 +191,9 @@ struct UnflushedChunks {
 struct TransferContext {
     storage: Arc<dyn TransferStorage>,
     peers: OnceLock<Arc<PeerNetwork>>,
-    to_driver: mpsc::Sender<TransferMessage>,
+    to_coordinator: mpsc::Sender<TransferMessage>,
+    /// Held by the running coordinator, and taken over by the next one after a panic.
+    inbox: tokio::sync::Mutex<(mpsc::Receiver<TransferMessage>, StandingOrders)>,
     unflushed: Mutex<BTreeMap<VolumeName, UnflushedChunks>>,
     /// Peers that sent bytes since the last tick.
     alive: Mutex<BTreeSet<NodeId>>,
@@ -221,18 +219,15 @@ pub struct TransferService {
     shared: Arc<TransferContext>,
 }
 
-/// The receiving end of the driver's queue, for [`TransferService::run`].
-#[derive(Debug)]
-pub struct TransferInbox(mpsc::Receiver<TransferMessage>);
-
 impl TransferService {
     /// Creates the service. No transfer starts before [`TransferService::run`].
-    pub fn new(storage: Arc<dyn TransferStorage>) -> (Self, TransferInbox) {
-        let (to_driver, from) = mpsc::channel(QUEUE_CAPACITY);
+    pub fn new(storage: Arc<dyn TransferStorage>) -> Self {
+        let (to_coordinator, from) = mpsc::channel(QUEUE_CAPACITY);
         let shared = TransferContext {
             storage,
             peers: OnceLock::new(),
-            to_driver,
+            to_coordinator,
+            inbox: (from, StandingOrders::default()).into(),
             unflushed: Mutex::default(),
             alive: Mutex::default(),
             discarded: RwLock::default(),
@@ -243,24 +238,19 @@ impl TransferService {
             status: Mutex::default(),
         };
         let shared = Arc::new(shared);
-        (Self { shared }, TransferInbox(from))
+        Self { shared }
     }
 
-    /// Runs the driver until `stop` is cancelled.
-    pub async fn run(
-        &self,
-        peers: Arc<PeerNetwork>,
-        inbox: TransferInbox,
-        stop: CancellationToken,
-    ) {
-        if self.shared.peers.set(peers).is_err() {
-            tracing::error!("transfers were started twice");
-            return;
-        }
-        tokio::select! {
-            () = driver::run(self.shared.clone(), inbox.0) => {}
-            () = stop.cancelled() => {}
-        }
+    /// Runs the coordinator until `stop` is cancelled. After a panic, another call goes on with the
+    /// same downloads.
+    pub async fn run(self, peers: Arc<PeerNetwork>, stop: CancellationToken) {
+        self.shared.peers.get_or_init(|| peers);
+        let (messages, orders) = &mut *self.shared.inbox.lock().await;
+        let work = coordinator::run(self.shared.clone(), messages, orders);
+        stop.run_until_cancelled(work).await;
+        // Readers must learn of the end, instead of waiting in the queue.
+        messages.close();
+        while messages.try_recv().is_ok() {}
         // Flush, so the latest chunks need not be downloaded again.
         let shared = self.shared.clone();
         let work = tokio::task::spawn_blocking(move || {
@@ -277,7 +267,7 @@ impl TransferService {
     ///
     /// # Errors
     /// Fails if the content does not arrive, with the reason if known.
-    pub fn fetch(
+    pub fn download_range(
         &self,
         volume: &VolumeName,
         head: Oid,
@@ -297,8 +287,8 @@ impl TransferService {
         let ending = || TransferError("the node is shutting down".to_owned());
         let sent = self
             .shared
-            .to_driver
-            .blocking_send(TransferMessage::Fetch(fetch));
+            .to_coordinator
+            .blocking_send(TransferMessage::Range(fetch));
         sent.map_err(|_| ending())?;
         let time_left = || (*lock(&deadline) + GRACE).saturating_duration_since(Instant::now());
         loop {
@@ -315,7 +305,7 @@ impl TransferService {
     }
 
     /// Downloads whole files in the background. A head may be paired with the previous version,
-    /// whose local chunks serve as delta bases. Blocks while the driver's queue is full, so must
+    /// whose local chunks serve as delta bases. Blocks while the coordinator's queue is full, so must
     /// not be called on a runtime thread.
     pub fn keep(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
         self.keep_for(DownloadPurpose::NewContent, volume, heads);
@@ -339,17 +329,14 @@ impl TransferService {
     }
 
     fn send_blocking(&self, m: TransferMessage) {
-        if self.shared.to_driver.blocking_send(m).is_err() {
+        if self.shared.to_coordinator.blocking_send(m).is_err() {
             tracing::debug!("download request dropped during shutdown");
         }
     }
 
     /// Stops the background download of the files. Downloaded chunks stay.
     pub fn unkeep(&self, volume: &VolumeName, heads: Vec<Oid>) {
-        let m = TransferMessage::Unkeep(volume.clone(), heads);
-        if self.shared.to_driver.blocking_send(m).is_err() {
-            tracing::debug!("download cancellation dropped during shutdown");
-        }
+        self.send_blocking(TransferMessage::Unkeep(volume.clone(), heads));
     }
 
     /// Like [`Self::unkeep`], but once this returns, no chunk that is under way reaches the disk. That
@@ -376,9 +363,24 @@ impl TransferContext {
     }
 
     async fn send(&self, m: TransferMessage) {
-        if self.to_driver.send(m).await.is_err() {
+        if self.to_coordinator.send(m).await.is_err() {
             tracing::debug!("transfer message dropped during shutdown");
         }
+    }
+
+    /// Runs blocking work in the background, and sends the coordinator its result, or `None` after a panic.
+    fn spawn_work<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+        report: impl FnOnce(Option<T>) -> TransferMessage + Send + 'static,
+    ) {
+        let (shared, for_work) = (self.clone(), self.clone());
+        tokio::spawn(async move {
+            let result = tokio::task::spawn_blocking(move || work(&for_work)).await;
+            let result =
+                result.inspect_err(|error| tracing::error!(%error, "transfer work failed"));
+            shared.send(report(result.ok())).await;
+        });
     }
 
     /// Records a chunk about to be stored, so the chunk is not advertised before a flush.

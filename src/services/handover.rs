@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::rules::{HandoverGoal, HandoverWait, PassEnd, WaitVerdict};
 use self::survivors::list_survivors;
-use self::wire::InventoryQuery;
+use self::wire::HandoverRequest;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::jobs;
@@ -223,7 +223,14 @@ fn resume_keeping(service: &HandoverService) -> CommandResult<()> {
 async fn status_of(service: &HandoverService, subject: NodeId) -> Option<HandoverStatus> {
     match subject == service.members.id() {
         true => Some(own_status(service)),
-        false => (wire::ask_for_report(service, subject, &InventoryQuery::Handover).await).ok(),
+        false => Some(
+            service
+                .members
+                .call(subject, &HandoverRequest)
+                .await
+                .ok()?
+                .0,
+        ),
     }
 }
 

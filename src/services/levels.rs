@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::base::id::NodeId;
 use crate::control::wire::LackingNode;
 use crate::network::peers::MemberInfo;
+use crate::network::request::RequestError;
 use crate::network::transfer::TransferService;
 use crate::services::copies::keep::KeepService;
 use crate::services::copies::pass_trigger::PassTrigger;
@@ -32,8 +33,6 @@ use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
 use crate::services::roles::RoleService;
 use crate::services::volumes::VolumeService;
-
-pub(crate) use self::answer::serve;
 
 /// Pause before a member is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -55,6 +54,17 @@ pub(crate) struct LevelService {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) transfers: TransferService,
     pub(crate) passes: Arc<PassTrigger>,
+}
+
+/// Words a failed request for the report of a level.
+fn describe_failure(error: RequestError) -> &'static str {
+    match error {
+        RequestError::Unreachable => "not connected",
+        RequestError::Silent => REASON_SILENT,
+        RequestError::Refused | RequestError::Malformed => {
+            "refuses the request; upgrade it if it runs an older cellfs"
+        }
+    }
 }
 
 /// Lists the members for which `reason` gives one.

@@ -5,7 +5,6 @@
 
 pub(crate) mod commands;
 pub(crate) mod join_target;
-pub(crate) mod query;
 pub(crate) mod reconnect;
 pub(crate) mod state_keys;
 
@@ -14,6 +13,8 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use futures::StreamExt;
+use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::state_keys::SETTINGS_KEY;
@@ -22,6 +23,10 @@ use crate::base::id::NodeId;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers;
 use crate::network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
+use crate::network::request::{PeerRequest, RequestError};
+
+/// The members that get the same request at once.
+const CALLS_AT_ONCE: usize = 16;
 
 /// The cell's members as this node knows them.
 pub(crate) struct MemberService {
@@ -85,6 +90,29 @@ impl MemberService {
     pub(crate) fn require_peers(&self) -> CommandResult<&Arc<PeerNetwork>> {
         self.peers()
             .ok_or_else(|| CommandError::failed("the node is still starting"))
+    }
+
+    /// Sends a request to a member and returns the answer.
+    pub(crate) async fn call<R>(&self, peer: NodeId, request: &R) -> Result<R::Answer, RequestError>
+    where
+        R: PeerRequest<Answer: DeserializeOwned>,
+    {
+        let peers = self.peers().ok_or(RequestError::Unreachable)?;
+        peers.call(peer, request).await
+    }
+
+    /// Sends a request to several members. `None` stands for a missing answer.
+    pub(crate) async fn call_each<R>(
+        &self,
+        peers: Vec<NodeId>,
+        request: &R,
+    ) -> Vec<(NodeId, Option<R::Answer>)>
+    where
+        R: PeerRequest<Answer: DeserializeOwned>,
+    {
+        let call = |peer| async move { (peer, self.call(peer, request).await.ok()) };
+        let calls = futures::stream::iter(peers).map(call);
+        calls.buffer_unordered(CALLS_AT_ONCE).collect().await
     }
 
     /// Returns the current members, including this node.

@@ -9,14 +9,13 @@ pub(crate) mod inbox;
 pub(crate) mod key_values;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use futures::future::join_all;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -30,16 +29,14 @@ use crate::base::{clock, timeouts};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{CellMessage, MessageCursor, MessagePage, SendReport, SendRequest};
 use crate::gossip::limits;
-use crate::network::peers::{MemberState, PeerNetwork, RecvStream, SendStream, limit_silence};
+use crate::network::peers::MemberState;
+use crate::network::request::{PeerRequest, RequestKind, RequestTable};
 use crate::services::events::EventService;
 use crate::services::members::MemberService;
-use crate::services::request_wire;
 
-pub(crate) const KIND_MESSAGE: u8 = 13;
 /// The first bytes of flooded payloads. Heads and previews have 1 and 2.
 const FLOODED_MESSAGE: u8 = 3;
 const FLOODED_ACK: u8 = 4;
-const CONFIRMED: u8 = 1;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// With enough confirmations, the report waits this long for the other live members.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
@@ -118,30 +115,12 @@ impl MessageState {
     }
 }
 
-/// Serves a member's message. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: &MessageService,
-    peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let message = limit_silence(
-        timeouts::REQUEST,
-        request_wire::read_body(len, &mut request),
-    )
-    .await??;
-    if service.state.deliver(peer, message) {
-        reply.write_u8(CONFIRMED).await?;
-    }
-    reply.shutdown().await
-}
-
-async fn send_once(peers: &PeerNetwork, member: NodeId, frame: &[u8]) -> io::Result<bool> {
-    let (mut to, mut from) = peers.request(member).await.map_err(io::Error::other)?;
-    to.write_all(frame).await?;
-    to.finish();
-    Ok(from.read_u8().await? == CONFIRMED)
+// The answer says whether the member has taken the message.
+impl PeerRequest for PeerBroadcast {
+    type Answer = bool;
+    const KIND: RequestKind = RequestKind::Message;
+    const BYTES_MAX: usize = limits::BODY_BYTES_MAX + 1024;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
 }
 
 /// Sends a message until all members have confirmed.
@@ -151,10 +130,9 @@ async fn spread(
     members: &[NodeId],
 ) -> Option<()> {
     let (peers, state, number) = (service.members.peers()?, &service.state, message.number);
-    let frame = &request_wire::frame(KIND_MESSAGE, message).ok()?;
     let direct = members.iter().map(|&member| async move {
         while state.awaits(number, member) {
-            match send_once(peers, member, frame).await {
+            match peers.call(member, message).await {
                 Ok(true) => state.confirm(number, member),
                 _ => sleep(RETRY_PAUSE).await,
             }
@@ -180,6 +158,12 @@ async fn spread(
 }
 
 impl MessageService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, peer, message: PeerBroadcast| async move {
+            Ok::<_, Infallible>(this.state.deliver(peer, message))
+        });
+    }
+
     /// Broadcasts a message, and waits for confirmations. Too few confirmations are no error here.
     pub(crate) async fn send_message(
         self: &Arc<Self>,
@@ -307,5 +291,21 @@ impl MessageService {
                 position,
             },
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let (number, tag, body) = ((5, 6), "t".to_owned(), "hi".into());
+        assert_request_bytes(
+            &PeerBroadcast { number, tag, body },
+            &[b"\x0d\x05\x06\x01t\x02hi"],
+        );
+        assert_answer_bytes::<PeerBroadcast>(true, &[&[1]]);
     }
 }

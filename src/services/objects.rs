@@ -31,6 +31,7 @@ use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 use crate::interfaces::http::ContentReader;
+use crate::network::request::RequestTable;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
 use crate::services::volumes::VolumeService;
@@ -39,8 +40,6 @@ use crate::storage::chunk::Sha256;
 use crate::storage::git::objects;
 use crate::storage::git::objects::{ObjectStore, id_of};
 use crate::volume::{Volume, VolumeResult};
-
-pub(crate) use self::find::{KIND_FIND, serve};
 
 /// Bytes per read.
 const STEP_BYTES: usize = 256 << 10;
@@ -142,6 +141,11 @@ fn git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<objects::GitObj
 }
 
 impl ObjectService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, spread::serve);
+        table.serve_streams(self, find::serve);
+    }
+
     pub(crate) async fn open_large_file_index(
         self: &Arc<Self>,
         volume: &Arc<Volume>,

@@ -8,6 +8,7 @@ pub(crate) mod previews;
 pub(crate) mod segments;
 pub(crate) mod serve;
 pub(crate) mod traffic;
+pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -42,6 +42,7 @@ use crate::base::jobs::Jobs;
 use crate::base::{clock, jobs};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{ContentAmount, ExpiryReport};
+use crate::network::request::RequestTable;
 use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::KeepService;
@@ -174,6 +175,12 @@ async fn run_passes(service: Arc<RetentionService>) {
 }
 
 impl RetentionService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, consent::find_needed);
+        inquiry::serve_requests(self, table);
+        time_inquiry::serve_requests(self, table);
+    }
+
     async fn run_pass_if_due(self: &Arc<Self>, volume: &Arc<Volume>, schedule: &mut PassSchedule) {
         let heads = volume.view().heads.iter().map(|head| head.id).collect();
         let inputs = (heads, self.settings.current().digest());

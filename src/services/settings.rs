@@ -1,47 +1,51 @@
 //! Stores the cell's settings and sends them to the members.
 //!
-//! A node only pushes. It offers its settings after a change, when a link comes up, and when a peer
-//! gossips a different digest. An exchange has four frames: the sender's digest, the receiver's
-//! entry ids unless the digests are equal, the missing entries, and whether all were stored.
+//! The settings are a replicated set, which a node only pushes. An offer begins with the sender's digest,
+//! so that a receiver with the same settings need not list their ids.
 //!
 //! Invariant: a change is on disk before it is acknowledged. Readers take a snapshot and never wait
 //! for the disk.
 
 pub mod map;
 
-use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
 
-use self::map::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
+use self::map::{CellSettings, SettingEntry, TOTAL_BYTES_MAX};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
-use crate::base::{clock, durable, jobs, timeouts};
+use crate::base::{clock, durable, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{
-    MemberInfo, MemberState, PeerEvent, PeerNetwork, RecvStream, SendStream, limit_silence,
+use crate::network::peers::{MemberInfo, MemberState, limit_silence};
+use crate::network::replicated_set::{
+    OfferFormat, OfferOutcome, OfferPace, ReplicatedSet, SetReplica,
 };
+use crate::network::request::{PeerRequest, RequestKind, RequestStreams, RequestTable};
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::SETTINGS_KEY;
 
-/// The kind byte of an offer of settings.
-pub(crate) const KIND_SETTINGS: u8 = 7;
+const OFFER: OfferFormat = OfferFormat {
+    items_prefix: &[],
+    frame_bytes_max: TOTAL_BYTES_MAX,
+};
 
-/// Pause before a failed offer is repeated.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Interval for comparing digests, in case an event was lost.
-const IDLE_PAUSE: Duration = Duration::from_secs(60);
-/// Maximum number of concurrent offers in the background, and of offers being received.
-const EXCHANGES_MAX: usize = 8;
+/// Begins an offer with the sender's digest.
+#[derive(Debug, Serialize, Deserialize)]
+struct SettingsOffer(u128);
+
+impl PeerRequest for SettingsOffer {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Settings;
+    const BYTES_MAX: usize = 19;
+    const TIMEOUT: Duration = timeouts::SETTINGS_EXCHANGE;
+    const SERVED_MAX: usize = 8;
+}
 
 /// Stores and spreads the cell's settings.
 pub(crate) struct SettingsService {
@@ -56,18 +60,7 @@ pub(crate) struct SettingsStore {
     current: watch::Sender<Arc<CellSettings>>,
     /// The digest of the file's content. Held while the settings are changed and saved.
     saved: Mutex<u128>,
-    /// The last offer to each peer since its link came up.
-    offers: Mutex<BTreeMap<NodeId, SettingsOffer>>,
-    wake: Notify,
-    receiving: Semaphore,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum SettingsOffer {
-    Running,
-    /// The peer has stored all entries of the settings with this digest.
-    Confirmed(u128),
-    Failed(Instant),
+    changed: Notify,
 }
 
 impl SettingsStore {
@@ -87,23 +80,8 @@ impl SettingsStore {
             path,
             saved: Mutex::new(settings.digest()),
             current: watch::Sender::new(Arc::new(settings)),
-            offers: Mutex::default(),
-            wake: Notify::new(),
-            receiving: Semaphore::new(EXCHANGES_MAX),
+            changed: Notify::new(),
         })
-    }
-
-    /// Schedules offers after a change in the cell.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
-        match event {
-            PeerEvent::Up { node, .. } | PeerEvent::Down { node } => {
-                lock(&self.offers).remove(node);
-            }
-            PeerEvent::Lagged { .. } => lock(&self.offers).clear(),
-            PeerEvent::State { key, .. } if key == SETTINGS_KEY => {}
-            _ => return,
-        }
-        self.wake.notify_one();
     }
 
     fn save(&self, saved: &mut u128, settings: &CellSettings) -> CommandResult<()> {
@@ -121,6 +99,7 @@ impl SettingsStore {
             let is_changed = current.digest() != settings.digest();
             if is_changed {
                 *current = Arc::new(settings);
+                self.changed.notify_one();
             }
             is_changed
         });
@@ -176,16 +155,56 @@ impl SettingsService {
 
     /// Offers the settings to all connected members. Returns the members that did not confirm.
     pub(crate) async fn spread(&self) -> CommandResult<Vec<MemberInfo>> {
-        let (peers, settings) = (self.members.require_peers()?, &self.current());
-        let mut others = peers.members();
+        let mut others = self.members.require_peers()?.members();
         others.retain(|m| matches!(m.state, MemberState::Alive | MemberState::Unreachable));
         let offers = others.into_iter().map(|member| async move {
-            let offered =
-                limit_silence(timeouts::CONFIRMATION, offer(peers, member.node, settings)).await;
-            (!matches!(offered, Ok(Ok(true)))).then_some(member)
+            let offered = limit_silence(timeouts::CONFIRMATION, self.send_to(member.node)).await;
+            (!offered.unwrap_or(false)).then_some(member)
         });
         let unconfirmed = futures::future::join_all(offers).await;
         Ok(unconfirmed.into_iter().flatten().collect())
+    }
+
+    /// Sends a member the entries that it lacks. Returns whether the member has stored all of them.
+    pub(crate) async fn send_to(&self, peer: NodeId) -> bool {
+        let exchange = async {
+            let (peers, settings) = (self.members.peers()?, self.current());
+            let streams = peers
+                .open(peer, &SettingsOffer(settings.digest()))
+                .await
+                .ok()?;
+            let select = |ids: &_| {
+                let mut missing = settings.missing_from(ids);
+                missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
+                missing
+            };
+            OFFER.send((streams.to, streams.from), select).await.ok()
+        };
+        limit_silence(SettingsOffer::TIMEOUT, exchange).await == Ok(Some(true))
+    }
+
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve_streams(self, Self::receive_offer);
+    }
+
+    async fn receive_offer(
+        self: Arc<Self>,
+        peer: NodeId,
+        SettingsOffer(digest): SettingsOffer,
+        streams: RequestStreams,
+    ) -> io::Result<()> {
+        let settings = self.current();
+        // Equal settings that are not on the disk yet must not be confirmed.
+        let is_saved = self.store.saved.try_lock().is_ok_and(|it| *it == digest);
+        let ids = (!is_saved || settings.digest() != digest).then(|| settings.ids());
+        let store = |entries| async move {
+            let merged = self.blocking(move |this| this.merge(entries, peer)).await;
+            merged
+                .inspect_err(|error| tracing::warn!("{error}"))
+                .unwrap_or(false)
+        };
+        let exchange = OFFER.receive((streams.to, streams.from), ids, store);
+        limit_silence(SettingsOffer::TIMEOUT, exchange).await?
     }
 
     /// Merges a member's entries. Returns whether all entries are stored now. Blocking.
@@ -201,137 +220,54 @@ impl SettingsService {
     }
 }
 
-/// Gossips the digest and offers the settings to peers that differ, until the node stops.
+impl SetReplica for SettingsService {
+    const GOSSIP_KEY: &'static str = SETTINGS_KEY;
+    // A revoked token must stop working everywhere at once.
+    const PACE: OfferPace = OfferPace {
+        settle: Duration::ZERO,
+        retry: Duration::from_secs(5),
+        fan_out: usize::MAX,
+    };
+
+    fn digest(&self) -> String {
+        self.current().gossiped_digest()
+    }
+
+    fn offers_to_new_links(&self) -> bool {
+        self.current().digest() != 0
+    }
+
+    async fn offer(&self, peer: NodeId) -> OfferOutcome {
+        match self.send_to(peer).await {
+            true => OfferOutcome::Stored,
+            false => OfferOutcome::Failed,
+        }
+    }
+
+    async fn changed(&self) {
+        self.store.changed.notified().await;
+    }
+}
+
+/// Keeps the members' settings in step with this node's, until the node stops.
 pub(crate) async fn run(service: Arc<SettingsService>) {
-    let Some(peers) = service.members.peers() else {
-        return;
-    };
-    // An offer of an earlier run of this job never reports its end.
-    lock(&service.store.offers).clear();
-    let store = &service.store;
-    let mut changes = service.watch();
-    let mut running = tokio::task::JoinSet::new();
-    loop {
-        let settings = service.current();
-        let digest = format!("{:032x}", settings.digest());
-        if let Err(error) = peers.set_state(SETTINGS_KEY, &digest) {
-            jobs::note_error("cannot gossip the digest of the settings", error);
-        }
-        let mut pause = IDLE_PAUSE;
-        for (peer, _) in peers.connected() {
-            let gossiped = peers.state_value(peer, SETTINGS_KEY);
-            let mut offers = lock(&store.offers);
-            let is_due = match offers.get(&peer) {
-                // The gossiped digest may be from before the peer's restart.
-                None => settings.digest() != 0,
-                Some(SettingsOffer::Running) => false,
-                Some(SettingsOffer::Confirmed(confirmed)) => {
-                    *confirmed != settings.digest() && gossiped.as_ref() != Some(&digest)
-                }
-                Some(SettingsOffer::Failed(_)) if gossiped.is_none() => false,
-                Some(SettingsOffer::Failed(at)) => {
-                    pause = RETRY_PAUSE;
-                    at.elapsed() >= RETRY_PAUSE
-                }
-            };
-            if is_due && running.len() < EXCHANGES_MAX {
-                offers.insert(peer, SettingsOffer::Running);
-                let (peers, settings) = (peers.clone(), settings.clone());
-                running.spawn(async move {
-                    match limit_silence(timeouts::SETTINGS_EXCHANGE, offer(&peers, peer, &settings))
-                        .await
-                    {
-                        Ok(Ok(true)) => (peer, SettingsOffer::Confirmed(settings.digest())),
-                        _ => (peer, SettingsOffer::Failed(Instant::now())),
-                    }
-                });
-            }
-        }
-        jobs::note_run();
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = store.wake.notified() => {}
-            () = tokio::time::sleep(pause) => {}
-            Some(Ok((peer, outcome))) = running.join_next() => {
-                // The entry is gone if the link has changed since.
-                lock(&store.offers).entry(peer).and_modify(|offer| *offer = outcome);
-            }
-        }
+    if let Some(peers) = service.members.peers() {
+        peers.replicate_set(&*service).await;
     }
 }
 
-/// Sends a peer the entries that it lacks. Returns whether the peer has stored all of them.
-pub(crate) async fn offer(
-    peers: &PeerNetwork,
-    peer: NodeId,
-    settings: &CellSettings,
-) -> io::Result<bool> {
-    let (mut send, mut receive) = peers.request(peer).await.map_err(io::Error::other)?;
-    write_frame(&mut send, &(KIND_SETTINGS, settings.digest())).await?;
-    let known: Option<HashSet<SettingId>> = read_frame(&mut receive).await?;
-    let Some(known) = known else {
-        send.finish();
-        return Ok(true);
-    };
-    let mut missing = settings.missing_from(&known);
-    missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
-    write_frame(&mut send, &missing).await?;
-    send.finish();
-    read_frame(&mut receive).await
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::replicated_set::assert_offer_bytes;
+    use crate::network::request::assert_request_bytes;
 
-/// Serves the other end of [`offer`]. The caller has read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<SettingsService>,
-    peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let exchange = async {
-        let digest: u128 = read_body(&mut request, len.saturating_sub(1)).await?;
-        let permit = service.store.receiving.acquire().await;
-        let _permit = permit.map_err(io::Error::other)?;
-        let settings = service.current();
-        let is_stored = |saved: &u128| *saved == digest && settings.digest() == digest;
-        if service.store.saved.try_lock().is_ok_and(|s| is_stored(&s)) {
-            return write_frame(&mut reply, &None::<Vec<SettingId>>).await;
-        }
-        write_frame(&mut reply, &Some(settings.ids())).await?;
-        let entries = read_frame(&mut request).await?;
-        let merged = service.blocking(move |service| service.merge(entries, peer));
-        let merged = merged.await.inspect_err(|error| tracing::warn!("{error}"));
-        write_frame(&mut reply, &merged.unwrap_or(false)).await
-    };
-    limit_silence(timeouts::SETTINGS_EXCHANGE, exchange).await??;
-    reply.finish();
-    Ok(())
-}
-
-pub(crate) async fn write_frame(
-    to: &mut SendStream,
-    value: &(impl Serialize + Sync),
-) -> io::Result<()> {
-    let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
-    let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    to.write_all(&[&len.to_le_bytes(), &body[..]].concat())
-        .await?;
-    to.flush().await
-}
-
-pub(crate) async fn read_frame<T: DeserializeOwned>(from: &mut RecvStream) -> io::Result<T> {
-    let len = from.read_u32_le().await?;
-    read_body(from, len).await
-}
-
-pub(crate) async fn read_body<T: DeserializeOwned>(
-    from: &mut RecvStream,
-    len: u32,
-) -> io::Result<T> {
-    if len as usize > TOTAL_BYTES_MAX {
-        return Err(io::Error::other("invalid frame length"));
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        assert_request_bytes(&SettingsOffer(300), &[b"\x07\xac\x02"]);
+        assert_request_bytes(&SettingsOffer(u128::MAX), &[&[7], &[0xff; 18], &[3]]);
+        let ids = [&b"\x01\x01"[..], &[8; 16]].concat();
+        let entries = [&b"\x01\x01k\x01\x01v"[..], &[9; 32], b"\x05\x02\xaa\xbb"].concat();
+        assert_offer_bytes::<[u8; 16], SettingEntry>(OFFER, ([8; 16], &ids), &entries);
     }
-    let mut body = Vec::new();
-    from.take(len.into()).read_to_end(&mut body).await?;
-    postcard::from_bytes(&body).map_err(io::Error::other)
 }

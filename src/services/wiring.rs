@@ -19,7 +19,8 @@ use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers::{NodeKey, PeerEvent, PeerNetwork};
-use crate::network::transfer::{TransferInbox, TransferService};
+use crate::network::request::RequestTable;
+use crate::network::transfer::TransferService;
 use crate::services::approval::ApprovalService;
 use crate::services::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
 use crate::services::copies::pass_trigger::PassTrigger;
@@ -105,15 +106,11 @@ pub(crate) struct ServiceInputs {
     pub(crate) inherited_volumes: BTreeSet<VolumeName>,
 }
 
-/// The receiving ends of the queues, which the jobs take.
-pub(crate) struct ServiceQueues {
-    pub(crate) replicator: mpsc::Receiver<ReplicatorMessage>,
-    pub(crate) transfers: TransferInbox,
-}
-
 impl Services {
     /// Loads the node's own state files and builds the services, without starting any job.
-    pub(crate) fn open(inputs: ServiceInputs) -> CommandResult<(Arc<Self>, ServiceQueues)> {
+    pub(crate) fn open(
+        inputs: ServiceInputs,
+    ) -> CommandResult<(Arc<Self>, mpsc::Receiver<ReplicatorMessage>)> {
         let (options, folders) = (Arc::new(inputs.options), inputs.folders);
         let dir = &options.state.clone();
         let unreadable = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
@@ -138,7 +135,6 @@ impl Services {
             inputs.is_read_only_member,
         );
         let members = Arc::new(members);
-        let mut inbox = None;
         let services = Arc::new_cyclic(|me: &Weak<Self>| {
             let settings = service!(SettingsService [members] store);
             let roles = service!(RoleService [
@@ -151,8 +147,7 @@ impl Services {
                 volumes: volumes.clone(),
                 passes: passes.clone(),
             };
-            let (transfers, transfer_inbox) = TransferService::new(Arc::new(storage));
-            inbox = Some(transfer_inbox);
+            let transfers = TransferService::new(Arc::new(storage));
             let events = service!(EventService [
                 options, stop, members, volumes
             ] state: Default::default());
@@ -238,14 +233,24 @@ impl Services {
                 me: me.clone(),
             }
         });
-        let transfers = inbox.expect("new_cyclic has run its closure");
-        Ok((
-            services,
-            ServiceQueues {
-                replicator,
-                transfers,
-            },
-        ))
+        Ok((services, replicator))
+    }
+
+    /// Returns the handlers of the members' requests.
+    pub(crate) fn request_table(&self) -> RequestTable {
+        let mut table = RequestTable::default();
+        self.transfers.serve_requests(&mut table);
+        self.settings.serve_requests(&mut table);
+        self.volumes.serve_requests(&mut table);
+        self.messages.serve_requests(&mut table);
+        self.objects.serve_requests(&mut table);
+        self.promises.serve_requests(&mut table);
+        self.placement.serve_requests(&mut table);
+        self.replication.serve_requests(&mut table);
+        self.levels.serve_requests(&mut table);
+        self.retention.serve_requests(&mut table);
+        self.handover.serve_requests(&mut table);
+        table
     }
 
     /// Starts the jobs that need the peer network, and must run before a volume opens. Returns the
@@ -253,14 +258,14 @@ impl Services {
     pub(crate) fn connect(
         self: &Arc<Self>,
         (peers, events): (Arc<PeerNetwork>, mpsc::Receiver<PeerEvent>),
-        queues: ServiceQueues,
+        messages: mpsc::Receiver<ReplicatorMessage>,
     ) -> CommandResult<JoinHandle<()>> {
         let jobs = &self.jobs;
         self.members.connect(peers.clone());
         self.retention.gossip_meetings();
         let this = self.clone();
         let inputs = Arc::new(tokio::sync::Mutex::new(ReplicatorInputs {
-            messages: queues.replicator,
+            messages,
             events,
             observe: Box::new(move |event| this.observe(event)),
             has_run: false,
@@ -269,15 +274,8 @@ impl Services {
             replication::run(it, inputs.clone())
         });
         let (service, to, stop) = (self.transfers.clone(), peers.clone(), self.stop.clone());
-        let mut inbox = Some(queues.transfers);
         let transfers = jobs.spawn("transfers", move || {
-            let (service, to, stop, inbox) =
-                (service.clone(), to.clone(), stop.clone(), inbox.take());
-            async move {
-                service
-                    .run(to, inbox.expect("the transfers cannot restart"), stop)
-                    .await
-            }
+            service.clone().run(to.clone(), stop.clone())
         });
         jobs.spawn_for("large-file-scans", &self.keep, keep::run);
         jobs.spawn_for("promises", &self.promises, promises::run);
@@ -307,7 +305,6 @@ impl Services {
 
     /// Shows a change in the cell to the services that react to changes.
     fn observe(&self, event: &PeerEvent) {
-        self.settings.store.observe(event);
         self.objects.sync.observe(event);
         self.placement.passes.observe(event);
         self.handover.observe(event);

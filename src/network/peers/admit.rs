@@ -93,7 +93,7 @@ async fn read_join_request(
     core: &PeerContext,
     conn: &QuicConnection,
 ) -> Result<(JoinRequest, SendStream, RecvStream), HandshakeAbort> {
-    let (send, mut recv) = conn.accept_bi().await.map_err(super::hello::lost)?;
+    let (send, mut recv) = conn.accept_bi().await?;
     read_preamble(&mut recv, core.config.protocol).await?;
     let mut request: JoinRequest = read_frame(&mut recv, REQUEST_BYTES_MAX)
         .await

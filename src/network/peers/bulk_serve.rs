@@ -93,7 +93,7 @@ async fn serve(
             SendStream::bulk(exchange.clone()),
             RecvStream::bulk(exchange),
         ));
-        core.handler().serve(link.node, request, reply).await;
+        core.handler.serve(link.node, request, reply).await;
         connection = back.await.map_err(io::Error::other)?;
         timeout(timeouts::TRANSFER, connection.complete_exchange()).await??;
     }

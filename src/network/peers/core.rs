@@ -23,7 +23,10 @@ use super::files;
 use super::flood::FloodFilter;
 use super::gossip::GossipState;
 use super::handler::PeerRequestHandler;
-use super::hello::{HelloMessage, PeerHandshake, RESUME_MARK, SCALABLE_MARK, check_membership};
+use super::hello::{
+    CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, RESUME_MARK, SCALABLE_MARK,
+    check_membership,
+};
 use super::invites::InviteLedger;
 use super::key::NodeKey;
 use super::large_cell::LargeCellState;
@@ -33,7 +36,7 @@ use super::pending::PendingJoiners;
 use super::statement::SignedStatement;
 use super::throttle::NodeThrottle;
 use super::ticket::ADDRS_MAX;
-use super::transport::{CloseReason, QuicTransport};
+use super::transport::{CloseReason, QuicConnection, QuicTransport};
 use super::verifier::VerifierSet;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
@@ -62,7 +65,7 @@ pub(crate) struct PeerContext {
     pub(crate) events: PeerEventSender,
     /// The identity for bulk connections. `None` disables bulk connections.
     pub(crate) tls_identity: Option<TlsIdentity>,
-    handler: Arc<dyn PeerRequestHandler>,
+    pub(super) handler: Arc<dyn PeerRequestHandler>,
     paths: CellPaths,
     log: Mutex<MembershipLog>,
     book: Mutex<AddressBook>,
@@ -188,10 +191,6 @@ impl PeerContext {
             tracing::error!(%error, "could not store the membership");
         }
         self.transport.close().await;
-    }
-
-    pub(crate) fn handler(&self) -> &Arc<dyn PeerRequestHandler> {
-        &self.handler
     }
 
     pub(crate) fn key(&self) -> &NodeKey {
@@ -482,9 +481,8 @@ impl PeerContext {
     /// Runs the membership handshake on a new connection.
     pub(crate) async fn handshake(
         &self,
-        conn: &super::transport::QuicConnection,
-        dialled: bool,
-    ) -> Result<super::hello::CompletedHandshake, super::hello::HandshakeError> {
+        conn: &QuicConnection,
+    ) -> Result<CompletedHandshake, HandshakeError> {
         let hello = {
             let log = lock(&self.log);
             HelloMessage {
@@ -513,11 +511,7 @@ impl PeerContext {
                 }
             },
         };
-        if dialled {
-            greeter.dialled(conn).await
-        } else {
-            greeter.accepted(conn).await
-        }
+        greeter.run(conn).await
     }
 
     // Addresses.

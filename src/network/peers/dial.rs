@@ -99,7 +99,7 @@ async fn handle_incoming(
     if conn.is_join() {
         return admit::serve_join(core, conn, addr, slot).await;
     }
-    match core.handshake(&conn, false).await {
+    match core.handshake(&conn).await {
         Ok(handshake) => {
             drop(slot);
             run_link(core, conn, handshake).await;
@@ -150,7 +150,7 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
         .dial(to.node, &to.addrs, ALPN_PEER, timeouts::DIAL)
         .await;
     let conn = conn.map_err(|why| unreachable(to, why.to_string()))?;
-    match core.handshake(&conn, true).await {
+    match core.handshake(&conn).await {
         Ok(handshake) => {
             // The new connection can lose against a dead link; the dialler then needs the address.
             core.record_addrs(to.node, conn.addr(), &handshake.hello.addrs);
@@ -317,7 +317,7 @@ async fn handle_outgoing(
     refused: &mut Option<PeerRefusal>,
 ) {
     let node = conn.node();
-    match core.handshake(&conn, true).await {
+    match core.handshake(&conn).await {
         Ok(handshake) => {
             *refused = None;
             run_link(Arc::clone(core), conn, handshake).await;

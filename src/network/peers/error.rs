@@ -170,9 +170,6 @@ pub enum PeersError {
     /// The node is not a member.
     #[error("{0} is not a member of this cell; `cellfs members` lists them")]
     NoSuchMember(NodeId),
-    /// There is no connection to the node now.
-    #[error("there is no connection to {0} now; `cellfs members` shows who is reachable")]
-    NotConnected(NodeId),
     /// A payload is too large.
     #[error("{what} has {bytes} bytes, the limit is {max}")]
     TooLarge {

@@ -100,29 +100,13 @@ pub(crate) struct PeerHandshake<'a> {
 }
 
 impl PeerHandshake<'_> {
-    /// Runs the handshake on an outgoing connection.
-    pub(crate) async fn dialled(
+    /// Runs the handshake on a new connection.
+    pub(crate) async fn run(
         self,
         conn: &QuicConnection,
-    ) -> Result<CompletedHandshake, HandshakeError> {
-        self.run(conn, true).await
-    }
-
-    /// Runs the handshake on an incoming connection.
-    pub(crate) async fn accepted(
-        self,
-        conn: &QuicConnection,
-    ) -> Result<CompletedHandshake, HandshakeError> {
-        self.run(conn, false).await
-    }
-
-    async fn run(
-        self,
-        conn: &QuicConnection,
-        dialled: bool,
     ) -> Result<CompletedHandshake, HandshakeError> {
         let done = timeout(conn.hello_timeout(), async {
-            if dialled {
+            if conn.is_dialler() {
                 self.run_as_dialler(conn).await
             } else {
                 self.run_as_acceptor(conn).await
@@ -144,17 +128,15 @@ impl PeerHandshake<'_> {
         &self,
         conn: &QuicConnection,
     ) -> Result<CompletedHandshake, HandshakeAbort> {
-        let (mut send, mut recv) = conn.open_bi().await.map_err(lost)?;
+        let (mut send, mut recv) = conn.open_bi().await?;
         let asked = Instant::now();
         write_preamble(&mut send, self.version).await?;
-        write_frame(&mut send, &self.hello).await.map_err(lost)?;
-        let hello: HelloMessage = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
+        write_frame(&mut send, &self.hello).await?;
+        let hello: HelloMessage = read_frame(&mut recv, HELLO_BYTES_MAX).await?;
         let skew_ms = skew(hello.wall_ms, asked);
         (self.authorize)(conn.node(), &hello).map_err(HandshakeAbort::Refuse)?;
         let wall_ms = clock::now_ms();
-        write_frame(&mut send, &HelloAck { wall_ms })
-            .await
-            .map_err(lost)?;
+        write_frame(&mut send, &HelloAck { wall_ms }).await?;
         Ok(complete_handshake(hello, skew_ms, (send, recv)))
     }
 
@@ -162,7 +144,7 @@ impl PeerHandshake<'_> {
         &self,
         conn: &QuicConnection,
     ) -> Result<CompletedHandshake, HandshakeAbort> {
-        let (mut send, mut recv) = conn.accept_bi().await.map_err(lost)?;
+        let (mut send, mut recv) = conn.accept_bi().await?;
         read_preamble(&mut recv, self.version).await?;
         let hello: HelloMessage = read_frame(&mut recv, HELLO_BYTES_MAX)
             .await
@@ -173,8 +155,8 @@ impl PeerHandshake<'_> {
             wall_ms: clock::now_ms(),
             ..self.hello.clone()
         };
-        write_frame(&mut send, &mine).await.map_err(lost)?;
-        let ready: HelloAck = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
+        write_frame(&mut send, &mine).await?;
+        let ready: HelloAck = read_frame(&mut recv, HELLO_BYTES_MAX).await?;
         let skew_ms = skew(ready.wall_ms, asked);
         Ok(complete_handshake(hello, skew_ms, (send, recv)))
     }
@@ -186,18 +168,15 @@ pub(crate) enum HandshakeAbort {
     Lost(String),
 }
 
-pub(crate) fn lost(e: impl ToString) -> HandshakeAbort {
-    HandshakeAbort::Lost(e.to_string())
+impl From<std::io::Error> for HandshakeAbort {
+    fn from(error: std::io::Error) -> Self {
+        Self::Lost(error.to_string())
+    }
 }
 
-pub(crate) async fn write_preamble(
-    send: &mut SendStream,
-    version: u16,
-) -> Result<(), HandshakeAbort> {
+pub(crate) async fn write_preamble(send: &mut SendStream, version: u16) -> std::io::Result<()> {
     let magic = MAGIC;
-    write_frame(send, &ProtocolPreamble { magic, version })
-        .await
-        .map_err(lost)
+    write_frame(send, &ProtocolPreamble { magic, version }).await
 }
 
 /// Reads the first frame and compares versions.

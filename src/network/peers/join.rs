@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use super::cell::{AddressBook, CellMembership, CellPaths};
@@ -51,7 +52,6 @@ impl CellMembership {
                 .by_token(node, &ticket.token, Some(ticket.cell))
                 .await;
             match asked {
-                Ok((grant, from)) => return client.store(&grant, &from).await,
                 // Another node may still reach the issuer.
                 Err(
                     e @ (PeersError::Unreachable { .. }
@@ -65,10 +65,10 @@ impl CellMembership {
                         last = e;
                     }
                 }
-                Err(e) => return client.fail(e).await,
+                outcome => return client.finish(outcome).await,
             }
         }
-        client.fail(last).await
+        client.finish(Err(last)).await
     }
 
     /// Joins at `host:port` with the token part of a ticket.
@@ -84,10 +84,8 @@ impl CellMembership {
         Self::ensure_not_member(&config.key, &config.state_dir)?;
         let node = discover_node(config, host).await?;
         let client = JoinClient::open(config).await?;
-        match client.by_token(&node, &token, None).await {
-            Ok((grant, from)) => client.store(&grant, &from).await,
-            Err(e) => client.fail(e).await,
-        }
+        let outcome = client.by_token(&node, &token, None).await;
+        client.finish(outcome).await
     }
 
     /// Joins at `host:port` without a token: `confirm` is shown the code, and a member must
@@ -103,10 +101,8 @@ impl CellMembership {
         Self::ensure_not_member(&config.key, &config.state_dir)?;
         let node = discover_node(config, host).await?;
         let client = JoinClient::open(config).await?;
-        match client.by_code(&node, confirm).await {
-            Ok((grant, from)) => client.store(&grant, &from).await,
-            Err(e) => client.fail(e).await,
-        }
+        let outcome = client.by_code(&node, confirm).await;
+        client.finish(outcome).await
     }
 }
 
@@ -132,6 +128,9 @@ enum TokenProof {
     ForAnyMember,
 }
 
+/// The grant, and the member that has sent it.
+type JoinOutcome = Result<(JoinGrant, NodeAddr), PeersError>;
+
 /// A temporary endpoint for joining, closed before the node starts.
 struct JoinClient<'a> {
     config: &'a PeerConfig,
@@ -149,18 +148,14 @@ impl<'a> JoinClient<'a> {
         Ok(Self { config, transport })
     }
 
-    async fn fail<T>(self, error: PeersError) -> Result<T, PeersError> {
+    /// Closes the endpoint. If the outcome is a grant that makes the joiner and the contacted node
+    /// members, stores the membership.
+    async fn finish(self, outcome: JoinOutcome) -> Result<CellMembership, PeersError> {
         self.transport.close().await;
-        Err(error)
-    }
-
-    /// Verifies that the grant makes the joiner and the contacted node members, then stores the
-    /// membership.
-    async fn store(self, grant: &JoinGrant, from: &NodeAddr) -> Result<CellMembership, PeersError> {
-        self.transport.close().await;
+        let (grant, from) = outcome?;
         let me = self.config.key.node();
         let mut log = MembershipLog::new(grant.cell);
-        log.add(grant.log.clone())?;
+        log.add(grant.log)?;
         if !log.is_member(me) || !log.is_member(from.node) {
             return Err(PeerRefusal::NotMember.into());
         }
@@ -209,27 +204,29 @@ impl<'a> JoinClient<'a> {
         Ok((conn, NodeAddr { node, addrs }))
     }
 
-    async fn send_request(
+    /// Sends the join request, and reads the member's first answer.
+    async fn ask<T: DeserializeOwned>(
         &self,
-        conn: &QuicConnection,
+        (conn, to): (&QuicConnection, &NodeAddr),
         method: JoinMethod,
-    ) -> Result<(SendStream, RecvStream), String> {
-        let (mut send, recv) = conn.open_bi().await.map_err(|e| e.to_string())?;
-        if hello::write_preamble(&mut send, self.config.protocol)
-            .await
-            .is_err()
-        {
-            return Err("it closed the connection".to_owned());
-        }
+        answer_bytes_max: usize,
+    ) -> Result<(T, SendStream, RecvStream), PeersError> {
         let request = JoinRequest {
             method,
             name: self.config.name.clone(),
             addrs: [&[KNOWS_READ_ONLY], &self.config.advertise[..]].concat(),
         };
-        write_frame(&mut send, &request)
-            .await
-            .map_err(|e| e.to_string())?;
-        Ok((send, recv))
+        let exchange = async {
+            let (mut send, mut recv) = conn.open_bi().await?;
+            hello::write_preamble(&mut send, self.config.protocol).await?;
+            write_frame(&mut send, &request).await?;
+            std::io::Result::Ok((read_frame(&mut recv, answer_bytes_max).await?, send, recv))
+        };
+        match limit_silence(timeouts::JOIN_ANSWER, exchange).await {
+            Ok(Ok(asked)) => Ok(asked),
+            Ok(Err(error)) => Err(connection_error(conn, to, error.to_string()).await),
+            Err(_) => Err(unreachable(to, "it does not answer".to_owned())),
+        }
     }
 
     async fn by_token(
@@ -237,7 +234,7 @@ impl<'a> JoinClient<'a> {
         to: &NodeAddr,
         token: &InviteToken,
         cell: Option<NodeId>,
-    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
+    ) -> JoinOutcome {
         match self
             .prove_token(to, token, cell, TokenProof::ForIssuer)
             .await
@@ -263,7 +260,7 @@ impl<'a> JoinClient<'a> {
         token: &InviteToken,
         cell: Option<NodeId>,
         kind: TokenProof,
-    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
+    ) -> JoinOutcome {
         let (conn, from) = self.dial(to).await?;
         let me = self.config.key.node();
         let exporter = conn
@@ -281,16 +278,8 @@ impl<'a> JoinClient<'a> {
                 (JoinMethod::Signed { name, signature }, token.answer_key())
             }
         };
-        let asked = async {
-            let (_send, mut recv) = self.send_request(&conn, method).await?;
-            let answer = read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX).await;
-            answer.map_err(|e| e.to_string())
-        };
-        let answer = match limit_silence(timeouts::JOIN_ANSWER, asked).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
-            Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),
-        };
+        let (answer, ..): (JoinResponse, _, _) =
+            self.ask((&conn, to), method, RESPONSE_BYTES_MAX).await?;
         conn.close(CloseReason::Done);
         let proved = answer.proof.is_some_and(|proof| {
             constant_time_eq(
@@ -309,23 +298,11 @@ impl<'a> JoinClient<'a> {
         Ok((grant, from))
     }
 
-    async fn by_code(
-        &self,
-        to: &NodeAddr,
-        confirm: ConfirmPairing,
-    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
+    async fn by_code(&self, to: &NodeAddr, confirm: ConfirmPairing) -> JoinOutcome {
         let (conn, from) = self.dial(to).await?;
-        let asked = async {
-            let (send, mut recv) = self.send_request(&conn, JoinMethod::Code).await?;
-            let offer =
-                read_frame::<Result<PairingOffer, PeerRefusal>>(&mut recv, REQUEST_BYTES_MAX).await;
-            Ok((send, recv, offer.map_err(|e| e.to_string())?))
-        };
-        let (mut send, mut recv, offer) = match limit_silence(timeouts::JOIN_ANSWER, asked).await {
-            Ok(Ok(asked)) => asked,
-            Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
-            Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),
-        };
+        let (offer, mut send, mut recv): (Result<PairingOffer, PeerRefusal>, _, _) = self
+            .ask((&conn, to), JoinMethod::Code, REQUEST_BYTES_MAX)
+            .await?;
         let tag = match offer {
             Ok(offer) => offer.cell_tag,
             Err(why) => {

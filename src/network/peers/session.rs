@@ -151,7 +151,7 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
         let task = async move {
             let kind = limit_silence(timeouts::REQUEST, recv.read_u8()).await;
             match kind {
-                Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
+                Ok(Ok(1)) => core.handler.serve(node, recv, send).await,
                 Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,
                 Ok(Ok(3)) => {
                     if let Err(error) = verifier_sync::receive(&core, node, (send, recv)).await {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::bulk_connections::BulkExchange;
 use super::silence::StreamActivity;
@@ -193,17 +193,6 @@ impl RecvStream {
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         matches!(self.inner, RecvStreamKind::Bulk(_))
-    }
-
-    /// Reads the whole stream, of at most `max` bytes.
-    pub(crate) async fn read_all(&mut self, max: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        let most = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
-        self.take(most).read_to_end(&mut bytes).await?;
-        if bytes.len() > max {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        Ok(bytes)
     }
 }
 

@@ -62,7 +62,7 @@ const PATH_IDLE_MAX: Duration = Duration::from_secs(15);
 /// The dialler pings a little earlier. With equal intervals the pings of both ends cross.
 const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_850);
 
-/// Why a connection is closed. Sent as the QUIC error code.
+/// Why a connection is closed. Sent as the QUIC error code, so the order is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     /// The exchange is complete.
@@ -90,8 +90,7 @@ impl CloseReason {
     ];
 
     pub(super) fn code(self) -> VarInt {
-        let at = Self::ALL.iter().position(|c| *c == self).unwrap_or(0);
-        VarInt::from_u32(u32::try_from(at).unwrap_or(0))
+        VarInt::from_u32(self as u32)
     }
 
     fn from_code(code: VarInt) -> Option<Self> {

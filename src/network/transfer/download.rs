@@ -1,6 +1,6 @@
 //! Requests chunks from members and stores the responses.
 //!
-//! Invariant: a fully received chunk is stored and reported to the driver even if the request was
+//! Invariant: a fully received chunk is stored and reported to the coordinator even if the request was
 //! cancelled, so the chunk is never sent twice. A delta is applied to verified local chunks, and
 //! the result is hashed like any chunk. If a delta base has disappeared, the chunk is requested
 //! again in full.
@@ -12,22 +12,20 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use tokio::io::AsyncWriteExt;
-
 use self::response::{ReceivedChunk, read_response};
 use super::entry::DownloadEntry;
 use super::{TransferContext, TransferKey, TransferMessage};
-use crate::base::id::{NodeId, Oid};
+use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sha256::Sha256Hasher;
 use crate::base::sync::{lock, read_lock};
-use crate::base::timeouts;
-use crate::network::peers::RecvStream;
-use crate::network::peers::limit_silence;
-use crate::network::transfer::scheduler::chunk_set::ChunkAvailability;
-use crate::network::transfer::scheduler::wire::{
-    AvailabilityQuery, ChunkRequest, TransferRequest, availability_bytes_max, read_availability,
-};
+use crate::network::frame;
+use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
+use crate::network::replicator::exchange::oid_to_bytes;
+use crate::network::request::{PeerRequest, RequestStreams};
 use crate::network::transfer::scheduler::{ChunkFailure, DownloadId, RequestClass};
+use crate::network::transfer::wire::{
+    AvailabilityQuery, ChunkRequest, ChunkRestRequest, availability_bytes_max, read_availability,
+};
 use crate::storage::chunk::store::{ChunkError, ChunkStore};
 use crate::storage::chunk::{ChunkRef, Sha256, splice};
 
@@ -44,79 +42,46 @@ enum ChunkRoute {
 }
 
 async fn send_request(
-    shared: &TransferContext,
-    peer: NodeId,
-    request: &TransferRequest,
-    route: ChunkRoute,
+    peers: &PeerNetwork,
+    (peer, route): (NodeId, ChunkRoute),
+    request: &impl PeerRequest,
 ) -> io::Result<RecvStream> {
-    let peers = shared
-        .peers
-        .get()
-        .ok_or_else(|| io::Error::other("no peers yet"))?;
-    let opened = match route {
-        ChunkRoute::Link => peers.open_stream(peer).await,
-        ChunkRoute::Bulk { is_urgent } => peers.open_bulk_stream(peer, is_urgent).await,
+    let RequestStreams { mut to, from } = match route {
+        ChunkRoute::Link => peers.open(peer, request).await?,
+        ChunkRoute::Bulk { is_urgent } => peers.open_bulk(peer, request, is_urgent).await?,
     };
-    let (mut to, answer) = opened.ok_or(io::ErrorKind::NotConnected)?;
-    to.write_all(&request.encode()).await?;
     to.finish();
-    Ok(answer)
+    Ok(from)
 }
 
-/// Asks a peer for its chunks of the files. The files must belong to the same volume.
+/// Asks a peer for its chunks of some files of a volume.
 pub(super) async fn query_availability(
     shared: Arc<TransferContext>,
-    peer: NodeId,
+    (peer, volume): (NodeId, VolumeName),
     files: Vec<(DownloadId, Arc<DownloadEntry>)>,
 ) {
-    let asked = limit_silence(
-        timeouts::CONTENT_QUERY,
-        receive_availability(&shared, peer, &files),
-    )
-    .await;
-    let availability = match asked {
-        Ok(Ok(availability)) => Some(availability),
-        Ok(Err(e)) => {
-            tracing::debug!(peer = %peer.short(), error = %e, "availability query failed");
-            None
-        }
-        Err(_) => None,
+    let (files, entries): (Vec<_>, Vec<_>) = files.into_iter().unzip();
+    let ask = async {
+        let peers = shared.peers.get().ok_or(io::ErrorKind::NotConnected)?;
+        let heads = entries.iter().map(|it| oid_to_bytes(&it.name.1)).collect();
+        let query = AvailabilityQuery { volume, heads };
+        let mut answer = send_request(peers, (peer, ChunkRoute::Link), &query).await?;
+        let count = |it: &Arc<DownloadEntry>| u32::try_from(it.chunks.len()).unwrap_or(0);
+        let counts: Vec<u32> = entries.iter().map(count).collect();
+        let most = counts.iter().copied().map(availability_bytes_max).sum();
+        let bytes = frame::read_rest(&mut answer, most).await?;
+        let mut rest = bytes.as_slice();
+        let read = |count| read_availability(&mut rest, count).map_err(io::Error::other);
+        counts.into_iter().map(read).collect::<io::Result<Vec<_>>>()
     };
-    let files = files.into_iter().map(|(file, _)| file).collect();
+    let held = limit_silence(AvailabilityQuery::TIMEOUT, ask).await;
+    let held = held.unwrap_or_else(|silent| Err(silent.into()));
+    if let Err(error) = &held {
+        tracing::debug!(peer = %peer.short(), %error, "availability query failed");
+    }
     shared
-        .send(TransferMessage::Held(peer, files, availability))
+        .send(TransferMessage::Held(peer, files, held.ok()))
         .await;
-}
-
-async fn receive_availability(
-    shared: &TransferContext,
-    peer: NodeId,
-    files: &[(DownloadId, Arc<DownloadEntry>)],
-) -> io::Result<Vec<ChunkAvailability>> {
-    let Some((_, first)) = files.first() else {
-        return Ok(Vec::new());
-    };
-    let raw = |id: &Oid| <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20]);
-    let ask = AvailabilityQuery {
-        volume: first.name.0.clone(),
-        heads: files.iter().map(|(_, e)| raw(&e.name.1)).collect(),
-    };
-    let mut answer = send_request(
-        shared,
-        peer,
-        &TransferRequest::Availability(ask),
-        ChunkRoute::Link,
-    )
-    .await?;
-    let counts = files
-        .iter()
-        .map(|(_, e)| u32::try_from(e.chunks.len()).unwrap_or(0));
-    let most = counts.clone().map(availability_bytes_max).sum();
-    let bytes = answer.read_all(most).await?;
-    let mut rest = bytes.as_slice();
-    let availability = counts.map(|n| read_availability(&mut rest, n));
-    let availability: Result<Vec<_>, _> = availability.collect();
-    availability.map_err(io::Error::other)
 }
 
 /// Why a received chunk was not stored.
@@ -207,7 +172,8 @@ async fn request_chunk(
     of: &ChunkDownload,
     bases: &[ChunkRef],
 ) -> Result<ReceivedChunk, ChunkFailure> {
-    let can_resume = shared.peers.get().is_some_and(|it| it.can_resume(of.peer));
+    let peers = shared.peers.get().ok_or(ChunkFailure::Interrupted)?;
+    let can_resume = peers.can_resume(of.peer);
     let is_urgent = of.class == RequestClass::Urgent;
     let mut route = ChunkRoute::Bulk { is_urgent };
     loop {
@@ -215,10 +181,13 @@ async fn request_chunk(
         let beginning = response::read_beginning(shared, of, can_resume).await;
         let bases = if beginning.is_some() { &[] } else { bases };
         let beginning = beginning.unwrap_or_default();
-        let mut request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id);
-        request.offset = u32::try_from(beginning.len()).ok().filter(|_| can_resume);
-        let request = TransferRequest::Chunk(request.with_bases(bases.iter().map(|p| p.id)));
-        let answer = send_request(shared, of.peer, &request, route).await;
+        let base_ids: Vec<_> = bases.iter().map(|it| it.id).collect();
+        let request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
+        let way = (of.peer, route);
+        let answer = match u32::try_from(beginning.len()).ok().filter(|_| can_resume) {
+            Some(offset) => send_request(peers, way, &ChunkRestRequest(request, offset)).await,
+            None => send_request(peers, way, &request).await,
+        };
         let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
         let received = match answer {
             Ok(answer) => read_response(shared, of, (bases, beginning), answer).await,
@@ -229,9 +198,7 @@ async fn request_chunk(
         if !(is_bulk && matches!(received, Err(ChunkFailure::Interrupted))) {
             return received;
         }
-        if let Some(peers) = shared.peers.get() {
-            peers.suspend_bulk_connections(of.peer);
-        }
+        peers.suspend_bulk_connections(of.peer);
         // The time lost on TCP must not count as silence of the peer.
         lock(&shared.alive).insert(of.peer);
         route = ChunkRoute::Link;

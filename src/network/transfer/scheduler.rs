@@ -16,8 +16,7 @@
 //! the transmitted bytes.
 //!
 //! A single task owns the scheduler, supplies monotonic time in milliseconds, and sends
-//! [`SchedulerInput::Tick`] about every 50 ms. [`wire`] defines the messages, and [`upload_queue`]
-//! orders uploads.
+//! [`SchedulerInput::Tick`] about every 50 ms. [`upload_queue`] orders uploads.
 
 pub mod chunk_set;
 mod file;
@@ -27,7 +26,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 pub mod upload_queue;
-pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -15,17 +15,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tempfile::TempDir;
 use testkit::noise;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::network::peers::{
-    CellMembership, PeerConfig, PeerRequestHandler, RecvStream, SendStream,
-};
+use crate::network::peers::{CellMembership, PeerConfig};
+use crate::network::request::{RequestKind, RequestStreams, RequestTable};
 use crate::network::test_kit::loopback_config as config;
-use crate::network::transfer::scheduler::wire::{DeltaHeader, GIVEN, SPLICED, TransferRequest};
+use crate::network::transfer::wire::{ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, SPLICED};
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::ManifestNodeKind;
 use crate::storage::chunk::{ChunkedFile, cut, splice};
@@ -52,6 +50,12 @@ impl TransferStorage for TestStorage {
     fn objects(&self, name: &VolumeName) -> Option<Arc<dyn ObjectStore>> {
         let objects: Arc<dyn ObjectStore> = self.objects.clone();
         (*name == volume()).then_some(objects)
+    }
+
+    fn on_complete(&self, _: &VolumeName, _: &Oid) {}
+
+    fn is_cached(&self, _: &VolumeName, _: &Oid) -> bool {
+        false
     }
 
     fn on_superseded(&self, _: &VolumeName, old: &Oid, _: &Oid) {
@@ -93,69 +97,89 @@ struct TestChunkServer {
     asked: Arc<AtomicU64>,
 }
 
-#[async_trait]
-impl PeerRequestHandler for TestChunkServer {
-    async fn serve(&self, peer: NodeId, mut request: RecvStream, mut reply: SendStream) {
-        let Ok(len) = request.read_u32_le().await else {
-            return;
-        };
-        let Ok(kind) = request.read_u8().await else {
-            return;
-        };
-        if kind == 0xff {
-            // Send an endless stream, for throughput measurements.
-            while reply.write_all(&[7; 256 << 10]).await.is_ok() {}
-            return;
+/// Asks for an endless stream, to measure throughput.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct EndlessRequest;
+
+impl crate::network::request::PeerRequest for EndlessRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Segment;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = DEADLINE;
+}
+
+impl TestChunkServer {
+    fn table(self: &Arc<Self>) -> RequestTable {
+        let mut table = RequestTable::default();
+        table.serve_streams(&self.transfers.shared, upload::serve_availability);
+        table.serve_streams(self, Self::serve_chunk);
+        table.serve_streams(self, Self::send_endlessly);
+        table
+    }
+
+    async fn send_endlessly(
+        self: Arc<Self>,
+        _: NodeId,
+        _: EndlessRequest,
+        mut streams: RequestStreams,
+    ) -> std::io::Result<()> {
+        loop {
+            streams.to.write_all(&[7; 256 << 10]).await?;
         }
-        let Ok(request) = read_request(len, kind, &mut request).await else {
-            return;
-        };
-        if let TransferRequest::Chunk(ask) = &request {
-            let before = self.asked.fetch_add(1, Ordering::Relaxed);
-            match self.behavior {
-                ServerBehavior::Honest => {}
-                ServerBehavior::LiesLater if before < LIES_AFTER => {}
-                ServerBehavior::Slow => tokio::time::sleep(Duration::from_millis(500)).await,
-                ServerBehavior::CorruptsDeltas => {
-                    let piece = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
-                    let like = ask.bases().next().unwrap();
-                    let like = self.storage.chunks.read(&like).unwrap().unwrap();
-                    let mut splice = splice::encode(&like, &piece, piece.len()).unwrap();
-                    // Corrupt a literal byte.
-                    splice[12 + 100] ^= 1;
-                    let len = u32::try_from(splice.len()).unwrap();
-                    let head = DeltaHeader { used: 1, len }.encode();
-                    let answer = [&[SPLICED], &head[..], &splice].concat();
-                    let _ = reply.write_all(&answer).await;
-                    reply.finish();
-                    return;
+    }
+
+    async fn serve_chunk(
+        self: Arc<Self>,
+        peer: NodeId,
+        ChunkRestRequest(ask, offset): ChunkRestRequest,
+        mut streams: RequestStreams,
+    ) -> std::io::Result<()> {
+        let reply = &mut streams.to;
+        let before = self.asked.fetch_add(1, Ordering::Relaxed);
+        match self.behavior {
+            ServerBehavior::Honest => {}
+            ServerBehavior::LiesLater if before < LIES_AFTER => {}
+            ServerBehavior::Slow => tokio::time::sleep(Duration::from_millis(500)).await,
+            ServerBehavior::CorruptsDeltas => {
+                let piece = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
+                let like = ask.bases()[0];
+                let like = self.storage.chunks.read(&like).unwrap().unwrap();
+                let mut splice = splice::encode(&like, &piece, piece.len()).unwrap();
+                // Corrupt a literal byte.
+                splice[12 + 100] ^= 1;
+                let len = u32::try_from(splice.len()).unwrap();
+                let head = DeltaHeader { used: 1, len }.encode();
+                let answer = [&[SPLICED], &head[..], &splice].concat();
+                let _ = reply.write_all(&answer).await;
+                reply.finish();
+                return Ok(());
+            }
+            ServerBehavior::Lies | ServerBehavior::LiesLater => {
+                let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
+                let turned: Vec<u8> = bytes.iter().map(|b| !b).collect();
+                let _ = reply.write_all(&[GIVEN]).await;
+                let _ = reply.write_all(&turned).await;
+                reply.finish();
+                return Ok(());
+            }
+            ServerBehavior::Trickles => {
+                let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
+                let rest = &bytes[offset as usize..];
+                let _ = reply.write_all(&[GIVEN]).await;
+                for step in rest[..rest.len().min(TRICKLE_BYTES)].chunks(1000) {
+                    let _ = reply.write_all(step).await;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                ServerBehavior::Lies | ServerBehavior::LiesLater => {
-                    let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
-                    let turned: Vec<u8> = bytes.iter().map(|b| !b).collect();
-                    let _ = reply.write_all(&[GIVEN]).await;
-                    let _ = reply.write_all(&turned).await;
-                    reply.finish();
-                    return;
-                }
-                ServerBehavior::Trickles => {
-                    let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
-                    let rest = &bytes[ask.offset.unwrap() as usize..];
-                    let _ = reply.write_all(&[GIVEN]).await;
-                    for step in rest[..rest.len().min(TRICKLE_BYTES)].chunks(1000) {
-                        let _ = reply.write_all(step).await;
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                    reply.finish();
-                    return;
-                }
-                ServerBehavior::Silent => {
-                    tokio::time::sleep(HOUR).await;
-                    return;
-                }
+                reply.finish();
+                return Ok(());
+            }
+            ServerBehavior::Silent => {
+                tokio::time::sleep(HOUR).await;
+                return Ok(());
             }
         }
-        self.transfers.serve(peer, request, reply).await;
+        let shared = self.transfers.shared.clone();
+        upload::serve_chunk(shared, peer, (ask, Some(offset)), streams).await
     }
 }
 
@@ -168,7 +192,7 @@ struct TransferTestNode {
     stop: CancellationToken,
     running: tokio::task::JoinHandle<()>,
     asked: Arc<AtomicU64>,
-    behavior: ServerBehavior,
+    server: Arc<TestChunkServer>,
 }
 
 impl TransferTestNode {
@@ -198,23 +222,23 @@ impl TransferTestNode {
     ) -> Self {
         let chunks = Arc::new(ChunkStore::open(&dir.path().join("chunks")).unwrap());
         let storage = Arc::new(TestStorage { chunks, objects });
-        let (transfers, inbox) = TransferService::new(storage.clone());
+        let transfers = TransferService::new(storage.clone());
         let asked = Arc::new(AtomicU64::new(0));
-        let server = TestChunkServer {
+        let server = Arc::new(TestChunkServer {
             transfers: transfers.clone(),
             storage: storage.clone(),
             behavior,
             asked: asked.clone(),
-        };
-        let (peers, mut events) = PeerNetwork::start(config.clone(), cell, Arc::new(server))
-            .await
-            .unwrap();
+        });
+        let (peers, mut events) =
+            PeerNetwork::start(config.clone(), cell, Arc::new(server.table()))
+                .await
+                .unwrap();
         tokio::spawn(async move { while events.recv().await.is_some() {} });
         // If the TCP port is taken, transfers fall back to QUIC.
         let _has_tcp = peers.open_tcp().await;
         let stop = CancellationToken::new();
-        let (t, p, s) = (transfers.clone(), peers.clone(), stop.clone());
-        let running = tokio::spawn(async move { t.run(p, inbox, s).await });
+        let running = tokio::spawn(transfers.clone().run(peers.clone(), stop.clone()));
         Self {
             dir,
             config,
@@ -224,7 +248,7 @@ impl TransferTestNode {
             stop,
             running,
             asked,
-            behavior,
+            server,
         }
     }
 
@@ -245,7 +269,7 @@ impl TransferTestNode {
         self.peers.shutdown().await;
         let cell = CellMembership::load(&self.config.key, self.dir.path()).unwrap();
         let objects = self.storage.objects.clone();
-        Self::start(self.dir, self.config, cell, objects, self.behavior).await
+        Self::start(self.dir, self.config, cell, objects, self.server.behavior).await
     }
 
     fn id(&self) -> NodeId {
@@ -302,7 +326,7 @@ impl TransferTestNode {
         within: Duration,
     ) -> Result<(), TransferError> {
         let t = self.transfers.clone();
-        let work = move || t.fetch(&volume(), head, range, within);
+        let work = move || t.download_range(&volume(), head, range, within);
         tokio::task::spawn_blocking(work).await.unwrap()
     }
 

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::oneshot;
 
 use super::entry::{for_each_batch, read_head};
 use super::{TransferContext, TransferService};
@@ -23,13 +23,13 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::network::peers::limit_silence;
-use crate::network::peers::{RecvStream, SendStream};
+use crate::network::request::{RequestStreams, RequestTable};
 use crate::network::transfer::scheduler::RequestClass;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::network::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
-use crate::network::transfer::scheduler::wire::{
-    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, PACKED, REQUEST_BYTES_MAX,
-    SPLICED, TransferRequest, write_availability,
+use crate::network::transfer::wire::{
+    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, PACKED,
+    SPLICED, write_availability,
 };
 use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::splice;
@@ -39,8 +39,6 @@ use crate::storage::chunk::store::ChunkStore;
 /// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
 const FAST_BYTES: u64 = 8 << 20;
 const LOAD_PERIOD: Duration = Duration::from_millis(100);
-/// Maximum number of availability queries served concurrently.
-const CONCURRENT_QUERIES: usize = 2;
 /// Chunks looked up in the store per batch.
 const LOOKUP_BATCH: usize = 4096;
 /// Width of the range of stream priorities per request class.
@@ -49,11 +47,10 @@ const BAND: u64 = 1 << 28;
 pub const PRIORITY_BELOW_READERS: i32 = -(1 << 28);
 
 /// Limits concurrent uploads and queues the remaining requests.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct UploadLimiter {
     waiters: Mutex<UploadWaiters>,
     next: AtomicU64,
-    query_permits: Semaphore,
     /// When each of the latest chunks was served, and its size. Has at most [`FAST_BYTES`] and a chunk.
     recent: Mutex<(VecDeque<(Instant, u64)>, u64)>,
     /// The time of each member's latest request.
@@ -64,18 +61,6 @@ pub(super) struct UploadLimiter {
 struct UploadWaiters {
     queue: UploadQueue,
     waiting: HashMap<UploadTicket, oneshot::Sender<()>>,
-}
-
-impl Default for UploadLimiter {
-    fn default() -> Self {
-        Self {
-            waiters: Mutex::default(),
-            next: AtomicU64::new(0),
-            query_permits: Semaphore::new(CONCURRENT_QUERIES),
-            recent: Mutex::default(),
-            asked_at: Mutex::default(),
-        }
-    }
 }
 
 /// A queued or running upload, released on drop.
@@ -157,56 +142,37 @@ impl TransferService {
         (lock(&self.shared.uploads.asked_at).get(&peer)).is_some_and(|at| at.elapsed() < within)
     }
 
-    /// Serves a member's request.
-    pub async fn serve(&self, peer: NodeId, request: TransferRequest, reply: SendStream) {
-        lock(&self.shared.uploads.asked_at).insert(peer, Instant::now());
-        let done = match request {
-            TransferRequest::Availability(ask) => {
-                serve_availability(&self.shared, ask, reply).await
-            }
-            TransferRequest::Chunk(ask) => serve_chunk(&self.shared, peer, &ask, reply).await,
-        };
-        if let Err(e) = done {
-            tracing::debug!(peer = %peer.short(), error = %e, "cannot serve a chunk request");
-        }
+    /// Adds the handlers of the requests for chunks.
+    pub fn serve_requests(&self, table: &mut RequestTable) {
+        table.serve_streams(&self.shared, serve_availability);
+        table.serve_streams(&self.shared, |shared, peer, ask, streams| {
+            serve_chunk(shared, peer, (ask, None), streams)
+        });
+        table.serve_streams(
+            &self.shared,
+            |shared, peer, ChunkRestRequest(ask, offset), streams| {
+                serve_chunk(shared, peer, (ask, Some(offset)), streams)
+            },
+        );
     }
 }
 
-/// Reads the body of a request. The caller has already read the length and the kind.
-pub async fn read_request(
-    len: u32,
-    kind: u8,
-    from: &mut RecvStream,
-) -> io::Result<TransferRequest> {
-    let len = len as usize;
-    if len == 0 || len > REQUEST_BYTES_MAX {
-        return Err(io::Error::other("invalid request length"));
-    }
-    let mut bytes = vec![kind; len];
-    let rest = bytes.get_mut(1..).unwrap_or_default();
-    limit_silence(timeouts::TRANSFER, from.read_exact(rest)).await??;
-    TransferRequest::decode(&bytes).map_err(io::Error::other)
-}
-
-async fn serve_availability(
-    shared: &Arc<TransferContext>,
+pub(super) async fn serve_availability(
+    shared: Arc<TransferContext>,
+    peer: NodeId,
     ask: AvailabilityQuery,
-    mut reply: SendStream,
+    RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
-    let slot = shared.uploads.query_permits.acquire().await;
-    let _place = slot.map_err(io::Error::other)?;
-    let s = shared.clone();
+    lock(&shared.uploads.asked_at).insert(peer, Instant::now());
     let work = tokio::task::spawn_blocking(move || {
         let mut out = Vec::new();
         for head in &ask.heads {
-            write_availability(
-                &mut out,
-                &local_availability(&s, &ask.volume, &Oid::from(*head)),
-            );
+            let held = local_availability(&shared, &ask.volume, &Oid::from(*head));
+            write_availability(&mut out, &held);
         }
         out
     });
-    let answer = work.await.map_err(io::Error::other)?;
+    let answer = work.await?;
     limit_silence(timeouts::TRANSFER, reply.write_all(&answer)).await??;
     reply.finish();
     Ok(())
@@ -272,12 +238,14 @@ fn priority(class: RequestClass, ticket: UploadTicket) -> i32 {
     i32::try_from(below).map_or(i32::MIN, |n| -n)
 }
 
-async fn serve_chunk(
-    shared: &Arc<TransferContext>,
+/// Sends a chunk. With an offset, the requester has that many bytes and accepts compression.
+pub(super) async fn serve_chunk(
+    shared: Arc<TransferContext>,
     peer: NodeId,
-    ask: &ChunkRequest,
-    mut reply: SendStream,
+    (ask, offset): (ChunkRequest, Option<u32>),
+    RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
+    lock(&shared.uploads.asked_at).insert(peer, Instant::now());
     let (id, class) = (ask.chunk(), ask.class());
     let Some(slot) = shared.uploads.acquire(peer, class).await else {
         limit_silence(timeouts::TRANSFER, reply.write_all(&[BUSY])).await??;
@@ -285,31 +253,29 @@ async fn serve_chunk(
         return Ok(());
     };
     let chunks = shared.storage.chunks(&ask.volume);
-    let bytes = match &chunks {
-        Some(chunks) => {
-            let chunks = chunks.clone();
-            let work = tokio::task::spawn_blocking(move || read(&chunks, &id));
-            work.await.map_err(io::Error::other)?
-        }
-        None => None,
-    };
-    let offset = ask.offset.unwrap_or(0) as usize;
-    let (head, body, skipped) = match bytes.zip(chunks).filter(|it| offset <= it.0.len()) {
+    let find = move || chunks.and_then(|it| Some((read(&it, &id)?, it)));
+    let (found, start) = (
+        tokio::task::spawn_blocking(find).await?,
+        offset.unwrap_or(0) as usize,
+    );
+    let (head, body, skipped) = match found.filter(|it| start <= it.0.len()) {
         None => (vec![ABSENT], Arc::default(), 0),
         Some((bytes, chunks)) => {
             let len_of = |body: &[u8]| u32::try_from(body.len()).map_err(io::Error::other);
-            if let Some((used, delta)) = splice(shared, chunks, ask, &bytes).await? {
+            // Only a plain chunk can go on from an offset.
+            let bases = if start == 0 { ask.bases() } else { Vec::new() };
+            if let Some((used, delta)) = splice(&shared, chunks, bases, &bytes).await? {
                 let head = DeltaHeader {
                     used,
                     len: len_of(&delta)?,
                 }
                 .encode();
                 ([&[SPLICED], &head[..]].concat(), Arc::new(delta), 0)
-            } else if let Some(frame) = compress(shared, peer, ask, &bytes).await? {
+            } else if let Some(frame) = compress(&shared, peer, offset, &bytes).await? {
                 let head = len_of(&frame)?.to_le_bytes();
                 ([&[PACKED], &head[..]].concat(), Arc::new(frame), 0)
             } else {
-                (vec![GIVEN], bytes, offset)
+                (vec![GIVEN], bytes, start)
             }
         }
     };
@@ -328,10 +294,10 @@ async fn serve_chunk(
 async fn compress(
     shared: &TransferContext,
     peer: NodeId,
-    ask: &ChunkRequest,
+    offset: Option<u32>,
     chunk: &Arc<Vec<u8>>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let Some((offset, peers)) = ask.offset.zip(shared.peers.get()) else {
+    let Some((offset, peers)) = offset.zip(shared.peers.get()) else {
         return Ok(None);
     };
     let effort = peers.compression_effort(peer);
@@ -345,9 +311,7 @@ async fn compress(
     let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;
     let chunk = chunk.clone();
     let work = move || effort.compress_if_smaller(chunk.get(offset as usize..)?);
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)
+    Ok(tokio::task::spawn_blocking(work).await?)
 }
 
 /// Reads a chunk, if stored locally. Blocking.
@@ -364,11 +328,10 @@ fn read(chunks: &ChunkStore, id: &ChunkId) -> Option<Arc<Vec<u8>>> {
 async fn splice(
     shared: &TransferContext,
     chunks: Arc<ChunkStore>,
-    ask: &ChunkRequest,
+    bases: Vec<ChunkId>,
     chunk: &Arc<Vec<u8>>,
 ) -> io::Result<Option<(u8, Vec<u8>)>> {
-    let bases = ask.bases();
-    if bases.size_hint().0 == 0 || ask.offset > Some(0) {
+    if bases.is_empty() {
         return Ok(None);
     }
     let permit = shared.splicers.acquire().await;
@@ -376,7 +339,7 @@ async fn splice(
     let chunk = chunk.clone();
     let work = tokio::task::spawn_blocking(move || {
         let (mut used, mut base_bytes) = (0, Vec::new());
-        for (n, id) in bases.enumerate() {
+        for (n, id) in bases.into_iter().enumerate() {
             let found = read(&chunks, &id);
             if let Some(l) = found.filter(|l| base_bytes.len() + l.len() <= BASE_BYTES_MAX) {
                 base_bytes.extend_from_slice(&l);
@@ -387,7 +350,7 @@ async fn splice(
         let made = (used != 0).then(|| splice::encode(&base_bytes, &chunk, most));
         made.flatten().map(|made| (used, made))
     });
-    work.await.map_err(io::Error::other)
+    Ok(work.await?)
 }
 
 #[cfg(test)]

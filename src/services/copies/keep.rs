@@ -128,7 +128,9 @@ impl ContentFetcher for PeerContentFetcher {
         {
             keep.scans.request(&self.volume);
         }
-        let came = self.transfers.fetch(&self.volume, head, range, silence_max);
+        let came = self
+            .transfers
+            .download_range(&self.volume, head, range, silence_max);
         came.map_err(|e| ContentUnavailable(e.0))
     }
 }

@@ -14,27 +14,27 @@
 
 pub(crate) mod book;
 pub mod machine;
-pub mod wire;
+pub(crate) mod wire;
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use self::book::{CopyKey, PromiseBook, raw};
+use self::book::{CopyKey, PromiseBook};
 use self::machine::{CopyInput, CopyOutput, DropRefusal};
-use self::wire::{CopyRequest, CopyRequestKind, CopyStatus};
+use self::wire::{CopyAnswer, CopyRequest, CopyRequestKind, CopyStatus};
 use super::keep::KeepService;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
-use crate::control::failure::CommandError;
-use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::network::peers::limit_silence;
+use crate::network::request::RequestTable;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
 use crate::services::roles::RoleService;
@@ -103,19 +103,6 @@ pub(crate) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
         }
     }
     Ok(true)
-}
-
-/// Sends a request to a peer and reads up to `max_bytes` of the reply.
-async fn send_request(
-    peers: &PeerNetwork,
-    peer: NodeId,
-    ask: &CopyRequest,
-    max_bytes: usize,
-) -> io::Result<Vec<u8>> {
-    let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
-    to.write_all(&ask.encode()).await?;
-    to.finish();
-    from.read_all(max_bytes).await
 }
 
 /// Drives the state machine's timers and ends promises to former members, until the node stops.
@@ -213,9 +200,8 @@ impl PromiseService {
     }
 
     async fn ask_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let kind = CopyRequestKind::Promise;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::PROMISE);
-        let promised = reply.await.unwrap_or(false);
+        let request = CopyRequest::new(&file, attempt, CopyRequestKind::Promise);
+        let promised = self.members.call(peer, &request).await.unwrap_or(false);
         let input = CopyInput::Answered {
             peer,
             file,
@@ -251,16 +237,20 @@ impl PromiseService {
     }
 
     async fn release_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let kind = CopyRequestKind::Release;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::REQUEST);
+        let reply = self.ask_briefly::<bool>(
+            peer,
+            CopyRequest::new(&file, attempt, CopyRequestKind::Release),
+        );
         if reply.await.is_none() {
             tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
         }
     }
 
     async fn inquire_about_attempt(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let kind = CopyRequestKind::Inquire;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::REQUEST);
+        let reply = self.ask_briefly::<bool>(
+            peer,
+            CopyRequest::new(&file, attempt, CopyRequestKind::Inquire),
+        );
         if let Some(on) = reply.await {
             let input = CopyInput::AttemptStatus {
                 peer,
@@ -316,24 +306,13 @@ impl PromiseService {
         self.promise_book.handle_locked(&mut machine, input)
     }
 
-    /// Asks a peer a yes/no question. Returns `None` without a valid reply.
-    async fn ask_about_copy(
-        &self,
-        peer: NodeId,
-        file: &CopyKey,
-        attempt: u64,
-        kind: CopyRequestKind,
-        time_limit: Duration,
-    ) -> Option<bool> {
-        let ask = CopyRequest {
-            volume: file.0.clone(),
-            head: raw(&file.1),
-            attempt,
-            kind,
-        };
-        let asked = send_request(self.members.peers()?, peer, &ask, 1);
-        let bytes = limit_silence(time_limit, asked).await.ok()?.ok()?;
-        wire::decode_answer(&bytes).ok()
+    /// Sends a request for which the peer need not read the file. Returns `None` without a valid answer.
+    async fn ask_briefly<A>(&self, peer: NodeId, request: CopyRequest<A>) -> Option<A>
+    where
+        A: DeserializeOwned + Send + Sync + 'static,
+    {
+        let answer = limit_silence(timeouts::REQUEST, self.members.call(peer, &request));
+        answer.await.ok()?.ok()
     }
 
     /// Asks members to retain a file, and marks the local copy as cached once enough members have
@@ -419,15 +398,9 @@ impl PromiseService {
         peer: NodeId,
         file: &CopyKey,
     ) -> Option<CopyStatus> {
-        let ask = CopyRequest {
-            volume: file.0.clone(),
-            head: raw(&file.1),
-            attempt: 0,
-            kind: CopyRequestKind::Status,
-        };
-        let asked = send_request(self.members.peers()?, peer, &ask, wire::STATUS_BYTES_MAX);
-        let bytes = limit_silence(timeouts::REQUEST, asked).await.ok()?.ok()?;
-        CopyStatus::decode(&bytes).ok()
+        let request = CopyRequest::<CopyStatus>::new(file, 0, CopyRequestKind::Status);
+        let status = self.ask_briefly(peer, request).await;
+        status.filter(|it| it.stored <= it.len)
     }
 
     /// Returns how much of a file is stored locally. Blocking.
@@ -442,83 +415,52 @@ impl PromiseService {
             stored: len.saturating_sub(missing),
         })
     }
-}
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<PromiseService>,
-    peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let len = len as usize;
-    if !(1..=wire::REQUEST_BYTES_MAX).contains(&len) {
-        return Err(io::Error::other("invalid request length"));
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, Self::answer);
     }
-    let mut bytes = vec![wire::KIND_COPY; len];
-    let rest = bytes.get_mut(1..).unwrap_or_default();
-    limit_silence(timeouts::REQUEST, request.read_exact(rest)).await??;
-    let ask = CopyRequest::decode(&bytes).map_err(io::Error::other)?;
-    let file = (ask.volume, Oid::from(ask.head));
-    let attempt = ask.attempt;
-    let input = match ask.kind {
-        CopyRequestKind::Status => {
-            let told = service
-                .blocking(move |service| Ok(service.local_copy_status(&file)))
-                .await;
-            let told = told.map_err(|f| io::Error::other(f.what))?;
-            let mut told = told.unwrap_or(CopyStatus {
-                retained: false,
-                len: 0,
-                stored: 0,
-            });
-            // A node of an earlier release leaves on the strength of this answer alone.
-            told.retained &=
-                !(service.roles.is_going() && service.members.predates_inventory(peer));
-            limit_silence(timeouts::REQUEST, reply.write_all(&told.encode())).await??;
-            reply.finish();
-            return Ok(());
-        }
-        CopyRequestKind::Release => {
-            service
-                .handle_copy_input(CopyInput::Released {
+
+    async fn answer(
+        self: Arc<Self>,
+        peer: NodeId,
+        request: CopyRequest<CopyAnswer>,
+    ) -> CommandResult<CopyAnswer> {
+        let (file, attempt) = ((request.volume, Oid::from(request.head)), request.attempt);
+        let key = (peer, file.clone(), attempt);
+        let input = match request.kind {
+            CopyRequestKind::Status => {
+                let status = self.blocking(move |this| Ok(this.local_copy_status(&file)));
+                let mut status = status.await?.unwrap_or_default();
+                // A node of an earlier release leaves on the strength of this answer alone.
+                status.retained &=
+                    !(self.roles.is_going() && self.members.predates_inventory(peer));
+                return Ok(CopyAnswer::Status(status));
+            }
+            CopyRequestKind::Release => {
+                let input = CopyInput::Released {
                     peer,
                     file,
                     attempt,
-                })
-                .await;
-            limit_silence(
-                timeouts::REQUEST,
-                reply.write_all(&wire::encode_answer(true)),
-            )
-            .await??;
-            reply.finish();
-            return Ok(());
-        }
-        CopyRequestKind::Promise => CopyInput::Asked {
-            peer,
-            file: file.clone(),
-            attempt,
-        },
-        CopyRequestKind::Inquire => CopyInput::Inquired {
-            peer,
-            file: file.clone(),
-            attempt,
-        },
-    };
-    let (tell, told) = oneshot::channel();
-    let key = (peer, file, attempt);
-    lock(&service.waiting).peers.insert(key.clone(), tell);
-    service.handle_copy_input(input).await;
-    let yes = timeout(timeouts::PROMISE, told).await;
-    lock(&service.waiting).peers.remove(&key);
-    let yes = matches!(yes, Ok(Ok(true)));
-    limit_silence(
-        timeouts::REQUEST,
-        reply.write_all(&wire::encode_answer(yes)),
-    )
-    .await??;
-    reply.finish();
-    Ok(())
+                };
+                self.handle_copy_input(input).await;
+                return Ok(CopyAnswer::Flag(true));
+            }
+            CopyRequestKind::Promise => CopyInput::Asked {
+                peer,
+                file,
+                attempt,
+            },
+            CopyRequestKind::Inquire => CopyInput::Inquired {
+                peer,
+                file,
+                attempt,
+            },
+        };
+        let (tell, told) = oneshot::channel();
+        lock(&self.waiting).peers.insert(key.clone(), tell);
+        self.handle_copy_input(input).await;
+        let yes = timeout(timeouts::PROMISE, told).await;
+        lock(&self.waiting).peers.remove(&key);
+        Ok(CopyAnswer::Flag(matches!(yes, Ok(Ok(true)))))
+    }
 }

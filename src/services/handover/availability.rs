@@ -12,13 +12,11 @@ use tokio::time::Instant;
 
 use super::search::{ContentSafety, CopySearch};
 use super::survivors::visit_current;
-use super::wire::{ContentName, InventoryQuery};
-use super::{HandoverService, holdings, wire};
+use super::wire::{ContentName, UnavailableRequest};
+use super::{HandoverService, holdings};
 use crate::base::id::{NodeId, VolumeName};
-use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{HealthColor, HealthReason};
-use crate::network::peers::limit_silence;
 use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryItem;
 use crate::services::inventory::kinds::CopyHolding;
@@ -181,9 +179,11 @@ async fn search_foreign_volume(service: &HandoverService, name: VolumeName) -> O
         );
         return (!hosts.is_empty()).then_some(message);
     };
-    let query = InventoryQuery::Unavailable(name);
-    let answer = limit_silence(timeouts::INQUIRY, wire::ask(service, host.node, &query)).await;
-    answer.ok()?.ok().flatten().map(describe_unavailable)
+    let answer = service
+        .members
+        .call(host.node, &UnavailableRequest(name))
+        .await;
+    answer.ok()?.map(describe_unavailable)
 }
 
 fn describe_unavailable((count, example): (u64, String)) -> String {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use super::wire::{ContentName, InventoryQuery};
-use super::{HandoverService, wire};
+use super::HandoverService;
+use super::wire::{ContentName, HoldingsRequest};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::services::blocking::Blocking;
 use crate::services::copies::promises::verify_copy;
@@ -43,7 +43,7 @@ pub(crate) fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
     is_complete() && volume.mark_retained(head).is_ok()
 }
 
-/// Answers [`InventoryQuery::Holdings`]. Blocking.
+/// Answers [`HoldingsRequest`]. Blocking.
 pub(crate) fn list_own(
     service: &HandoverService,
     volume: &VolumeName,
@@ -92,12 +92,12 @@ async fn ask_member(
     peer: NodeId,
 ) -> Option<Vec<CopyHolding>> {
     if !service.members.predates_inventory(peer) {
-        let query = InventoryQuery::Holdings {
+        let query = HoldingsRequest {
             volume: volume.name().clone(),
             contents: contents.to_vec(),
             verifies,
         };
-        return wire::ask(service, peer, &query).await.ok();
+        return service.members.call(peer, &query).await.ok();
     }
     // Earlier releases answer for one manifest at a time.
     let mut holdings = Vec::new();

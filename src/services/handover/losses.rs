@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::survivors::{describe_local_history, list_survivors};
-use super::wire::{ContentName, InventoryQuery};
-use super::{HandoverService, holdings, wire};
+use super::wire::{ContentName, LossesRequest};
+use super::{HandoverService, holdings};
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
@@ -22,7 +22,7 @@ use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryItem;
 use crate::services::inventory::kinds::CopyHolding;
 use crate::services::levels::counting::ReplicaState;
-use crate::services::levels::wire::{ReplicaClaim, ReplicaItem, ReplicaQuery};
+use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::volume::Volume;
 
@@ -33,7 +33,7 @@ pub(crate) async fn list(
 ) -> CommandResult<LossReport> {
     let own_list = match subject == service.members.id() {
         true => Some(list_in_own_volumes(service, subject, None).await?),
-        false => ask(service, subject, InventoryQuery::Losses(subject, None)).await,
+        false => ask(service, subject, LossesRequest(subject, None)).await,
     };
     let name = service.members.name_of(subject);
     let mut report = match own_list {
@@ -61,8 +61,8 @@ pub(crate) async fn list(
     Ok(report)
 }
 
-async fn ask(service: &HandoverService, peer: NodeId, query: InventoryQuery) -> Option<LossReport> {
-    wire::ask_for_report(service, peer, &query).await.ok()
+async fn ask(service: &HandoverService, peer: NodeId, query: LossesRequest) -> Option<LossReport> {
+    Some(service.members.call(peer, &query).await.ok()?.0)
 }
 
 /// Names the volumes in which the last gossip of `subject` has commits that this node lacks.
@@ -104,7 +104,7 @@ async fn add_foreign_volumes(service: &HandoverService, subject: NodeId, report:
             .filter(|it| it.node != subject)
         {
             if found.is_none() && host.connected {
-                let query = InventoryQuery::Losses(subject, Some(name.clone()));
+                let query = LossesRequest(subject, Some(name.clone()));
                 found = ask(service, host.node, query).await;
             }
         }
@@ -217,14 +217,14 @@ async fn are_commits_safe(
     if heads.is_empty() {
         return true;
     }
-    let query = &ReplicaQuery::Confirm(ReplicaClaim {
+    let query = &ReplicaClaim {
         volume: volume.name().clone(),
         heads,
         items: vec![ReplicaItem::Commits],
-    });
+    };
     let writers = members.iter().filter(|it| service.members.may_write(**it));
     let asks = writers.map(|peer| async move {
-        let answer = service.members.query::<Vec<ReplicaState>>(*peer, query);
+        let answer = service.members.call(*peer, query);
         limit_silence(timeouts::REQUEST, answer).await == Ok(Ok(vec![ReplicaState::Durable]))
     });
     join_all(asks.collect::<Vec<_>>()).await.contains(&true)

@@ -18,8 +18,8 @@ use super::holdings::{BATCH_MAX, MemberHoldings};
 use super::rules::{HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step};
 use super::survivors::{describe_local_history, list_survivors};
 use super::take::{CommitHolding, TakeAnswer, TakeOffer};
-use super::wire::{ContentName, InventoryQuery};
-use super::{HandedCopies, HandoverService, HandoverStatus, holdings, wire};
+use super::wire::{CommitsRequest, ContentName};
+use super::{HandedCopies, HandoverService, HandoverStatus, holdings};
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
@@ -358,12 +358,12 @@ impl HandoverPass<'_> {
         let (node, name) = (self.service, volume.name());
         if !node.members.predates_inventory(peer) {
             let key = (name.clone(), peer);
-            let query = InventoryQuery::Commits {
+            let query = CommitsRequest {
                 volume: name.clone(),
                 heads: dots.to_vec(),
                 verifies: !lock(self.handed).verifiers.contains(&key),
             };
-            let holding = wire::ask(node, peer, &query).await.ok();
+            let holding = node.members.call(peer, &query).await.ok();
             if holding == Some(CommitHolding::Durable) {
                 lock(self.handed).verifiers.insert(key);
             }
@@ -445,13 +445,13 @@ impl HandoverPass<'_> {
         mut answers: MemberHoldings,
     ) -> Result<(), PassObstacle> {
         let (node, name) = (self.service, [ContentName::of(&copy.item)]);
-        let offer = InventoryQuery::Take(TakeOffer {
+        let offer = TakeOffer {
             volume: volume.name().clone(),
             content: name[0],
             base: base.as_ref().map(oid_to_bytes),
             is_current: copy.item.kind.rules().is_current,
             is_upload: copy.item.kind == ContentKind::Upload,
-        });
+        };
         let (mut refusals, mut attempts) = (BTreeMap::new(), 0);
         if copy.owners.is_none() && !copy.item.kind.rules().spreads_by_itself {
             let old = (answers.iter()).filter(|it| node.members.predates_inventory(it.0));
@@ -513,9 +513,9 @@ impl HandoverPass<'_> {
     async fn make_offer(
         &self,
         peer: NodeId,
-        offer: &InventoryQuery,
+        offer: &TakeOffer,
     ) -> Result<Option<String>, PassObstacle> {
-        match wire::ask(self.service, peer, offer).await {
+        match self.service.members.call(peer, offer).await {
             Ok(TakeAnswer::Refused(why)) => return Ok(Some(why)),
             Ok(TakeAnswer::Kept) => {}
             Ok(TakeAnswer::Fetching(count)) => self.observe_count(peer, count),

@@ -64,7 +64,7 @@ pub(crate) enum CommitHolding {
     Going,
 }
 
-/// Answers [`super::wire::InventoryQuery::Commits`].
+/// Answers [`super::wire::CommitsRequest`].
 pub(crate) async fn confirm_commits(
     service: &Arc<HandoverService>,
     peer: NodeId,

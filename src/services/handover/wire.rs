@@ -1,40 +1,35 @@
-//! The questions about content that members ask each other.
+//! The questions about content that members ask each other, and their handlers.
 //!
-//! A request is one postcard value, and so is its answer. Reports for people travel as JSON text, so
-//! that they can gain fields. Release 0.1.0 resets the stream. Threads: the runtime.
+//! An answer can take long, so the member sends heartbeats while it works. Release 0.1.0 refuses all of
+//! these requests. Threads: the runtime.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
-use super::take::TakeOffer;
-use super::{HandoverService, availability, holdings, losses, take};
+use super::holdings::BATCH_MAX;
+use super::take::{CommitHolding, TakeAnswer, TakeOffer};
+use super::{HandoverService, HandoverStatus, availability, holdings, losses, own_status, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::control::failure::CommandResult;
+use crate::control::wire::LossReport;
 use crate::network::replicator::exchange::oid_to_bytes;
+use crate::network::request::{
+    JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable,
+};
 use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryItem;
-use crate::services::replication::traffic;
-use crate::services::{handover, request_wire};
+use crate::services::inventory::kinds::CopyHolding;
 
-/// The request kind of an [`InventoryQuery`].
-pub(crate) const KIND_INVENTORY: u8 = 30;
-/// While it works, the member sends [`WORKING`] at this interval. The answer follows [`ANSWER`].
-const HEARTBEAT: Duration = Duration::from_secs(3);
-const WORKING: u8 = 0;
-const ANSWER: u8 = 1;
-const ANSWER_BYTES_MAX: usize = 4 << 20;
-
-/// Bounds the requests that are answered at once. Further requests wait.
-static ANSWER_PERMITS: Semaphore = Semaphore::const_new(128);
+/// The most bytes of an encoded [`ContentName`].
+const CONTENT_BYTES_MAX: usize = 32 + 1 + 20;
+/// The limit of an answer with text for people.
+const REPORT_BYTES_MAX: usize = 4 << 20;
+/// The requests of one kind that are answered at once.
+const ANSWERED_MAX: usize = 128;
 
 /// Identifies content to a member that may lack its manifest, or the entry for its SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -56,143 +51,196 @@ impl ContentName {
     }
 }
 
-/// A question to a member.
+/// Asks how the member holds each piece of content.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum InventoryQuery {
-    /// Asks for a `CopyHolding` for each piece of content.
-    Holdings {
-        volume: VolumeName,
-        contents: Vec<ContentName>,
-        /// Whether the member is to read its copies first, and to retain those that are intact.
-        verifies: bool,
-    },
-    /// Asks the member to fetch and keep content. The answer is a `TakeAnswer`.
-    Take(TakeOffer),
-    /// Asks the member to copy the catalog of objects, and for a `CommitHolding` of these heads.
-    Commits {
-        volume: VolumeName,
-        heads: Vec<Dot>,
-        /// Whether the member is to verify and repair its packs first.
-        verifies: bool,
-    },
-    /// Asks for the `HandoverStatus`, as JSON.
-    Handover,
-    /// Asks for the `LossReport` of a node, as JSON: of one volume, or of all that the member has.
-    Losses(NodeId, Option<VolumeName>),
-    /// Asks for the count of a volume's current content that the member cannot reach, and an example.
-    Unavailable(VolumeName),
-    /// Asks for the member's `Option<Backlog>`, as JSON.
-    Backlog,
+pub(super) struct HoldingsRequest {
+    pub(super) volume: VolumeName,
+    pub(super) contents: Vec<ContentName>,
+    /// Whether the member is to read its copies first, and to retain those that are intact.
+    pub(super) verifies: bool,
 }
 
-/// Asks a member. Fails if the member is not connected, falls silent or does not know the request.
-pub(crate) async fn ask<T: DeserializeOwned>(
-    service: &HandoverService,
-    peer: NodeId,
-    query: &InventoryQuery,
-) -> io::Result<T> {
-    let peers = service.members.require_peers().map_err(io::Error::other)?;
-    let streams = limit_silence(timeouts::TRANSFER, peers.request(peer)).await?;
-    let (mut to, mut from) = streams.map_err(io::Error::other)?;
-    let frame = request_wire::frame(KIND_INVENTORY, query)?;
-    limit_silence(timeouts::TRANSFER, to.write_all(&frame)).await??;
-    to.finish();
-    while limit_silence(timeouts::TRANSFER, from.read_u8()).await?? == WORKING {}
-    let mut bytes = Vec::new();
-    while limit_silence(timeouts::TRANSFER, from.read_buf(&mut bytes)).await?? > 0 {
-        if bytes.len() > ANSWER_BYTES_MAX {
-            return Err(io::Error::other("the answer is too long"));
-        }
-    }
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
+impl PeerRequest for HoldingsRequest {
+    type Answer = Vec<CopyHolding>;
+    const KIND: RequestKind = RequestKind::Holdings;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 3 + BATCH_MAX * CONTENT_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-/// Like [`ask`], for an answer in JSON.
-pub(crate) async fn ask_for_report<T: DeserializeOwned>(
-    service: &HandoverService,
-    peer: NodeId,
-    query: &InventoryQuery,
-) -> io::Result<T> {
-    Ok(serde_json::from_str(
-        &ask::<String>(service, peer, query).await?,
-    )?)
+impl PeerRequest for TakeOffer {
+    type Answer = TakeAnswer;
+    const KIND: RequestKind = RequestKind::Take;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + CONTENT_BYTES_MAX + 23;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const ANSWER_BYTES_MAX: usize = REPORT_BYTES_MAX;
+    const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<HandoverService>,
-    peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let mut work = std::pin::pin!(async {
-        let _permit = ANSWER_PERMITS.acquire().await.map_err(io::Error::other)?;
-        // The asking node gives up after a silence, which fails the next heartbeat.
-        answer(
-            &service,
-            peer,
-            request_wire::read_body(len, &mut request).await?,
-        )
-        .await
-    });
-    let bytes = loop {
-        match timeout(HEARTBEAT, &mut work).await {
-            Ok(bytes) => break bytes?,
-            Err(_) => limit_silence(timeouts::TRANSFER, reply.write_all(&[WORKING])).await??,
-        }
-    };
-    limit_silence(timeouts::TRANSFER, reply.write_all(&bytes)).await??;
-    reply.finish();
-    Ok(())
+/// Asks the member to copy the catalog of objects, and what it has of these heads.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CommitsRequest {
+    pub(super) volume: VolumeName,
+    pub(super) heads: Vec<Dot>,
+    /// Whether the member is to verify and repair its packs first.
+    pub(super) verifies: bool,
 }
 
-fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_extend(value, vec![ANSWER]).map_err(io::Error::other)
+impl PeerRequest for CommitsRequest {
+    type Answer = CommitHolding;
+    const KIND: RequestKind = RequestKind::Commits;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-async fn answer(
-    service: &Arc<HandoverService>,
-    peer: NodeId,
-    query: InventoryQuery,
-) -> io::Result<Vec<u8>> {
-    match query {
-        InventoryQuery::Holdings {
-            volume,
-            contents,
-            verifies,
-        } => {
-            let verifies = verifies && service.members.may_write(peer);
-            let list = move |service: &Arc<HandoverService>| {
-                Ok(holdings::list_own(service, &volume, &contents, verifies))
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct HandoverRequest;
+
+impl PeerRequest for HandoverRequest {
+    type Answer = JsonText<HandoverStatus>;
+    const KIND: RequestKind = RequestKind::Handover;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const ANSWER_BYTES_MAX: usize = REPORT_BYTES_MAX;
+    const SERVED_MAX: usize = ANSWERED_MAX;
+}
+
+/// Asks what only the given node has: in one volume, or in all that the member has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LossesRequest(pub(super) NodeId, pub(super) Option<VolumeName>);
+
+impl PeerRequest for LossesRequest {
+    type Answer = JsonText<LossReport>;
+    const KIND: RequestKind = RequestKind::Losses;
+    const BYTES_MAX: usize = 32 + 1 + NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const ANSWER_BYTES_MAX: usize = REPORT_BYTES_MAX;
+    const SERVED_MAX: usize = ANSWERED_MAX;
+}
+
+/// Asks for the count of a volume's current content that the member cannot reach, and an example.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UnavailableRequest(pub(super) VolumeName);
+
+impl PeerRequest for UnavailableRequest {
+    type Answer = Option<(u64, String)>;
+    const KIND: RequestKind = RequestKind::Unavailable;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+    const ANSWER_BYTES_MAX: usize = REPORT_BYTES_MAX;
+    const SERVED_MAX: usize = ANSWERED_MAX;
+}
+
+impl HandoverService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, peer, it: HoldingsRequest| async move {
+            let verifies = it.verifies && this.members.may_write(peer);
+            let list = move |this: &Arc<Self>| {
+                Ok(holdings::list_own(this, &it.volume, &it.contents, verifies))
             };
-            encode(&service.blocking(list).await.map_err(io::Error::other)?)
-        }
-        InventoryQuery::Take(offer) => {
-            let answer = take::take_content(service, peer, offer).await;
-            encode(&answer.unwrap_or_else(|error| take::TakeAnswer::Refused(error.what)))
-        }
-        InventoryQuery::Commits {
-            volume,
-            heads,
-            verifies,
-        } => {
-            let holding = take::confirm_commits(service, peer, volume, (heads, verifies)).await;
-            encode(&holding.map_err(io::Error::other)?)
-        }
-        InventoryQuery::Backlog => encode(&serde_json::to_string(&traffic::own_backlog(
-            &service.replication,
-        ))?),
-        InventoryQuery::Handover => encode(&serde_json::to_string(&handover::own_status(service))?),
-        InventoryQuery::Losses(subject, volume) => {
-            let report = losses::list_in_own_volumes(service, subject, volume).await;
-            encode(&serde_json::to_string(&report.map_err(io::Error::other)?)?)
-        }
-        InventoryQuery::Unavailable(volume) => {
-            let found = availability::search(service)
+            this.blocking(list).await
+        });
+        table.serve(self, |this, peer, offer: TakeOffer| async move {
+            let answer = take::take_content(&this, peer, offer).await;
+            CommandResult::Ok(answer.unwrap_or_else(|error| TakeAnswer::Refused(error.what)))
+        });
+        table.serve(self, |this, peer, it: CommitsRequest| async move {
+            take::confirm_commits(&this, peer, it.volume, (it.heads, it.verifies)).await
+        });
+        table.serve(self, |this, _, HandoverRequest| async move {
+            CommandResult::Ok(JsonText(own_status(&this)))
+        });
+        table.serve(self, |this, _, LossesRequest(subject, volume)| async move {
+            losses::list_in_own_volumes(&this, subject, volume)
                 .await
-                .map_err(io::Error::other)?;
-            encode(&found.get(&volume).and_then(|it| it.unavailable.clone()))
-        }
+                .map(JsonText)
+        });
+        table.serve(self, |this, _, UnavailableRequest(volume)| async move {
+            let found = availability::search(&this).await?;
+            CommandResult::Ok(found.get(&volume).and_then(|it| it.unavailable.clone()))
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let volume = || "cell".parse::<VolumeName>().unwrap();
+        let content = ContentName {
+            sha256: [8; 32],
+            head: Some([7; 20]),
+        };
+        let name = [&[8; 32][..], &[1], &[7; 20]].concat();
+        let holdings = HoldingsRequest {
+            volume: volume(),
+            contents: vec![content],
+            verifies: true,
+        };
+        assert_request_bytes(&holdings, &[b"\x1e\0\x04cell\x01", &name, &[1]]);
+        assert_answer_bytes::<HoldingsRequest>(vec![CopyHolding::Retained], &[&[1, 1, 2]]);
+        let offer = TakeOffer {
+            volume: volume(),
+            content,
+            base: None,
+            is_current: true,
+            is_upload: false,
+        };
+        assert_request_bytes(&offer, &[b"\x1e\x01\x04cell", &name, &[0, 1, 0]]);
+        assert_answer_bytes::<TakeOffer>(TakeAnswer::Fetching(5), &[&[1, 1, 5]]);
+        let commits = CommitsRequest {
+            volume: volume(),
+            heads: vec![Dot {
+                branch: BranchId(5),
+                seq: 6,
+            }],
+            verifies: false,
+        };
+        assert_request_bytes(&commits, &[b"\x1e\x02\x04cell\x01\x05\x06\0"]);
+        assert_answer_bytes::<CommitsRequest>(CommitHolding::Going, &[&[1, 4]]);
+        assert_request_bytes(&HandoverRequest, &[b"\x1e\x03"]);
+        assert_request_bytes(
+            &LossesRequest(NodeId([9; 32]), Some(volume())),
+            &[b"\x1e\x04", &[9; 32], b"\x01\x04cell"],
+        );
+        assert_request_bytes(&UnavailableRequest(volume()), &[b"\x1e\x05\x04cell"]);
+        assert_answer_bytes::<UnavailableRequest>(
+            Some((2, "x".to_owned())),
+            &[b"\x01\x01\x02\x01x"],
+        );
+    }
+
+    #[test]
+    fn longest_requests_fit_exactly() {
+        let volume: VolumeName = "v".repeat(NAME_BYTES_MAX - 1).parse().unwrap();
+        let content = ContentName {
+            sha256: [8; 32],
+            head: Some([7; 20]),
+        };
+        let holdings = HoldingsRequest {
+            volume: volume.clone(),
+            contents: vec![content; BATCH_MAX],
+            verifies: true,
+        };
+        assert_eq!(
+            postcard::to_stdvec(&holdings).unwrap().len(),
+            HoldingsRequest::BYTES_MAX
+        );
+        let offer = TakeOffer {
+            volume,
+            content,
+            base: Some([7; 20]),
+            is_current: true,
+            is_upload: true,
+        };
+        assert_eq!(
+            postcard::to_stdvec(&offer).unwrap().len(),
+            TakeOffer::BYTES_MAX
+        );
     }
 }

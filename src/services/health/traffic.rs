@@ -7,14 +7,12 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::HealthService;
-use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, TrafficRequest};
-use crate::network::peers::limit_silence;
+use crate::network::request::RequestError;
 use crate::services::blocking::Blocking;
-use crate::services::handover::wire;
-use crate::services::handover::wire::InventoryQuery;
 use crate::services::replication::traffic::{own_backlog, store_pause};
+use crate::services::replication::wire::BacklogRequest;
 
 /// Asks the connected members for which `is_asked` holds. Lists those that lack something or are silent.
 pub(crate) async fn member_backlogs(
@@ -29,15 +27,10 @@ pub(crate) async fn member_backlogs(
     );
     let ask = |peer: PeerStatus| async move {
         let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
-        let asking = wire::ask_for_report::<Option<Backlog>>(
-            &service.handover,
-            id,
-            &InventoryQuery::Backlog,
-        );
-        let answer = limit_silence(timeouts::PROMPT_ANSWER, asking).await;
-        let silent = answer.is_err();
+        let answer = service.members.call(id, &BacklogRequest).await;
+        let silent = matches!(answer, Err(RequestError::Silent));
         // The member may not know of the latest commit yet, or run an earlier release.
-        let backlog = (answer.ok().and_then(Result::ok).flatten())
+        let backlog = (answer.ok().and_then(|it| it.0))
             .or_else(|| (silent || peer.lag > Some(0)).then(Backlog::default))?;
         Some(MemberBacklog {
             name: peer.name,

@@ -3,29 +3,24 @@
 //! Invariant: an item is called durable only after the journal, and the chunk store if needed, have
 //! been synced with the item in them.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::LevelService;
 use super::counting::ReplicaState;
-use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, ReplicaQuery};
+use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, VersionRequest};
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
-use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
 use crate::model::record::model::FileKind;
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::network::request::RequestTable;
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::contents::StoredItem;
 use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::services::request_wire;
 use crate::storage::chunk::Sha256;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::{Volume, VolumeResult};
@@ -33,51 +28,25 @@ use crate::volume::{Volume, VolumeResult};
 /// How long a query waits for pending items. The asking node repeats the query.
 const LONG_POLL: Duration = Duration::from_secs(1);
 
-/// Bounds the queries that are read and answered at once. Further queries wait.
-static QUERY_PERMITS: Semaphore = Semaphore::const_new(1024);
-
-/// Serves a member's query. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<LevelService>,
-    peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let _permit = QUERY_PERMITS.acquire().await.map_err(io::Error::other)?;
-    let query = limit_silence(
-        timeouts::REQUEST,
-        request_wire::read_body(len, &mut request),
-    )
-    .await??;
-    let response = match query {
-        ReplicaQuery::Confirm(claim) => {
+impl LevelService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, peer, claim: ReplicaClaim| async move {
             let changes_objects =
                 (claim.items.iter()).any(|it| matches!(it, ReplicaItem::Object(_)));
-            if claim.items.len() > ITEMS_MAX || changes_objects && !service.members.may_write(peer)
-            {
-                return Err(io::Error::other("the member may not ask this"));
+            if claim.items.len() > ITEMS_MAX || changes_objects && !this.members.may_write(peer) {
+                return Err("the member may not ask this");
             }
-            postcard::to_stdvec(&service.replica_states(&Arc::new(claim)).await)
-        }
-        ReplicaQuery::Version { volume, path } => {
-            let path = VolumePath::new(&path).map_err(io::Error::other)?;
-            let version = service.path_version(volume, path).await;
-            postcard::to_stdvec(&version.map_err(io::Error::other)?)
-        }
-        ReplicaQuery::Catalog(cursor) => {
-            let page =
-                service.blocking(move |service| Ok(service.objects.catalog.page_after(cursor)));
-            postcard::to_stdvec(&page.await.map_err(io::Error::other)?)
-        }
-    };
-    let response = response.map_err(io::Error::other)?;
-    limit_silence(timeouts::REQUEST, reply.write_all(&response)).await??;
-    reply.finish();
-    Ok(())
-}
+            Ok(this.replica_states(&Arc::new(claim)).await)
+        });
+        table.serve(
+            self,
+            |this, _, VersionRequest { volume, path }| async move {
+                let path = VolumePath::new(&path).map_err(CommandError::failed)?;
+                this.path_version(volume, path).await
+            },
+        );
+    }
 
-impl LevelService {
     /// Returns this node's state of each item, once no item is pending or a second has passed.
     pub(crate) async fn replica_states(
         self: &Arc<Self>,

@@ -12,8 +12,10 @@ use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use super::counting::{ReplicaState, ReplicaTally};
-use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem, ReplicaQuery};
-use super::{LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, name_lacking};
+use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
+use super::{
+    LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking,
+};
 use crate::base::config::KeepPolicy;
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::id::{NodeId, VolumeName};
@@ -28,7 +30,6 @@ use crate::fs::history_tip;
 use crate::model::record::model::FileKind;
 use crate::network::peers::MemberInfo;
 use crate::services::blocking::Blocking;
-use crate::services::members::query::QueryFailure;
 use crate::services::objects::catalog::ObjectFate;
 use crate::services::roles::tags;
 use crate::volume::paths::ViewPathResolver;
@@ -183,7 +184,6 @@ impl LevelService {
         claim: &Arc<ReplicaClaim>,
         progress: &Mutex<ConfirmProgress>,
     ) {
-        let query = ReplicaQuery::Confirm(ReplicaClaim::clone(claim));
         let is_lacking = || lock(progress).tally.is_lacking(node);
         let is_open = || {
             let tally = &lock(progress).tally;
@@ -194,7 +194,7 @@ impl LevelService {
         while is_open() {
             let answer = match node == self.members.id() {
                 true => Ok(self.replica_states(claim).await),
-                false => self.members.query::<Vec<ReplicaState>>(node, &query).await,
+                false => self.members.call(node, &**claim).await,
             };
             let states = match &answer {
                 Ok(states) => Some(states.clone()),
@@ -204,7 +204,7 @@ impl LevelService {
             {
                 let mut progress = lock(progress);
                 progress.tally.record(node, &states.unwrap_or_default());
-                let reason = answer.as_ref().err().copied().map(QueryFailure::reason);
+                let reason = answer.as_ref().err().copied().map(describe_failure);
                 (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
             }
             match (is_open(), is_lacking()) {

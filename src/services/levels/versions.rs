@@ -11,8 +11,8 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::counting::rank_owners;
-use super::wire::{PathVersion, ReplicaQuery};
-use super::{LevelService, REASON_SILENT, RETRY_DELAY, name_lacking};
+use super::wire::VersionRequest;
+use super::{LevelService, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking};
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
@@ -21,8 +21,8 @@ use crate::base::timeouts;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
 use crate::network::peers::{MemberInfo, limit_silence};
+use crate::network::request::RequestError;
 use crate::services::blocking::Blocking;
-use crate::services::members::query::QueryFailure;
 
 impl LevelService {
     /// Brings the versions that `level` members have of a path into this node's view.
@@ -33,12 +33,12 @@ impl LevelService {
         deadline: Instant,
     ) -> CommandResult<ReplicaReport> {
         let own = &self.path_version(volume.clone(), path.clone()).await?;
-        let query = &ReplicaQuery::Version {
+        let query = &VersionRequest {
             volume: volume.clone(),
             path: path.as_bytes().to_vec(),
         };
         let catch_up_with = |peer| async move {
-            let theirs: PathVersion = self.members.query(peer, query).await?;
+            let theirs = self.members.call(peer, query).await?;
             // With equal versions, the member's other commits do not concern this read.
             if theirs.tag == own.tag && !own.is_directory || theirs.heads.is_empty() {
                 return Ok(());
@@ -61,7 +61,7 @@ impl LevelService {
 
     /// Runs `attempt` for the other `members` until enough attempts have succeeded. This node, if
     /// listed, counts as the first success.
-    pub(crate) async fn with_enough_members<F: Future<Output = Result<(), QueryFailure>>>(
+    pub(crate) async fn with_enough_members<F: Future<Output = Result<(), RequestError>>>(
         &self,
         members: Vec<MemberInfo>,
         (level, deadline): (ConsistencyLevel, Instant),
@@ -75,7 +75,7 @@ impl LevelService {
         let (nodes, open, attempt) = (members.len().max(1), &Mutex::new(open), &attempt);
         let repeat = |node| async move {
             while let Err(failure) = attempt(node).await {
-                lock(open).insert(node, failure.reason());
+                lock(open).insert(node, describe_failure(failure));
                 sleep(RETRY_DELAY).await;
             }
             lock(open).remove(&node);
@@ -106,7 +106,7 @@ impl LevelService {
         let mut names: BTreeMap<_, _> = members.map(|it| (it.node, it.name)).collect();
         let ranked = rank_owners(volume, path.as_bytes(), names.keys().copied().collect());
         let own = &self.path_version(volume.clone(), path.clone()).await?;
-        let query = &ReplicaQuery::Version {
+        let query = &VersionRequest {
             volume: volume.clone(),
             path: path.as_bytes().to_vec(),
         };
@@ -114,7 +114,7 @@ impl LevelService {
             if node == self.members.id() {
                 return Some(own.clone());
             }
-            let answer = limit_silence(timeouts::PROMPT_ANSWER, self.members.query(node, query));
+            let answer = limit_silence(timeouts::PROMPT_ANSWER, self.members.call(node, query));
             answer.await.ok()?.ok()
         };
         let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;

@@ -1,38 +1,53 @@
-//! The queries about replicas that members send each other. Each response is one postcard value.
+//! The requests about the durability and the version of writes.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::counting::ReplicaState;
 use crate::base::id::{Oid, VolumeName};
+use crate::base::limit::PATH_BYTES_MAX;
 use crate::base::stamp::Dot;
+use crate::base::timeouts;
 use crate::model::record::model::oid_bytes;
-use crate::services::objects::catalog::{CatalogCursor, CatalogEntry};
+use crate::network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
+use crate::services::objects::catalog::CatalogEntry;
 
-/// The request kind of a [`ReplicaQuery`].
-pub(crate) const KIND_REPLICAS: u8 = 8;
-/// Maximum size of a response.
-pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The most items in one query. With the longest paths they fit the size limit of a request.
 pub(crate) const ITEMS_MAX: usize = 200;
 
-/// A question to a member.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum ReplicaQuery {
-    /// Asks for a `ReplicaState` for each item. The member answers as soon as no item is pending,
-    /// or after a second.
-    Confirm(ReplicaClaim),
-    /// Asks for a [`PathVersion`].
-    Version { volume: VolumeName, path: Vec<u8> },
-    /// Asks for a `CatalogPage`.
-    Catalog(CatalogCursor),
+/// Asks for a member's state of a path.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VersionRequest {
+    pub(crate) volume: VolumeName,
+    pub(crate) path: Vec<u8>,
 }
 
-/// The writes that members are to confirm.
+impl PeerRequest for VersionRequest {
+    type Answer = PathVersion;
+    const KIND: RequestKind = RequestKind::PathVersion;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 2 + PATH_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::REQUEST;
+    const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
+    const SERVED_MAX: usize = 1024;
+}
+
+/// The writes that members are to confirm. A member answers with the state of each item, as soon as no
+/// item is pending or after a second.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ReplicaClaim {
     pub(crate) volume: VolumeName,
     /// The commits that a member needs before any item counts.
     pub(crate) heads: Vec<Dot>,
     pub(crate) items: Vec<ReplicaItem>,
+}
+
+impl PeerRequest for ReplicaClaim {
+    type Answer = Vec<ReplicaState>;
+    const KIND: RequestKind = RequestKind::ConfirmWrites;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::DURABILITY;
+    const SERVED_MAX: usize = 1024;
 }
 
 /// Something that a set of members is to keep.
@@ -64,4 +79,52 @@ pub(crate) struct PathVersion {
     pub(crate) is_complete: bool,
     /// Whether the member would act as a leader.
     pub(crate) takes_writes: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let volume = || "cell".parse::<VolumeName>().unwrap();
+        let heads = || {
+            vec![Dot {
+                branch: BranchId(5),
+                seq: 6,
+            }]
+        };
+        let file = ReplicaItem::LargeFile {
+            path: b"p".to_vec(),
+            head: Oid::from([7; 20]),
+        };
+        let items = vec![ReplicaItem::Commits, file, ReplicaItem::LfsFile([8; 32])];
+        let claim = ReplicaClaim {
+            volume: volume(),
+            heads: heads(),
+            items,
+        };
+        let start = b"\x08\0\x04cell\x01\x05\x06\x03\0\x01\x01p";
+        assert_request_bytes(&claim, &[start, &[7; 20], &[3], &[8; 32]]);
+        use ReplicaState::{Durable, NotKept, Pending, Surplus};
+        assert_answer_bytes::<ReplicaClaim>(
+            vec![Pending, Durable, NotKept, Surplus],
+            &[&[4, 0, 1, 2, 3]],
+        );
+        let (volume, path) = (volume(), b"p".to_vec());
+        assert_request_bytes(
+            &VersionRequest { volume, path },
+            &[b"\x08\x01\x04cell\x01p"],
+        );
+        let version = PathVersion {
+            heads: heads(),
+            tag: Some("t".to_owned()),
+            is_directory: false,
+            is_complete: true,
+            takes_writes: false,
+        };
+        assert_answer_bytes::<VersionRequest>(version, &[b"\x01\x05\x06\x01\x01t\0\x01\0"]);
+    }
 }

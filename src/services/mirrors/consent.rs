@@ -12,7 +12,6 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::control::failure::CommandError;
 use crate::services::blocking::Blocking;
 use crate::services::members::state_keys::{ABLE_KEY, MIRROR_PREFIX};
-use crate::services::settings;
 use crate::services::settings::map::CellSettings;
 use crate::volume::gaps::HistoryRule;
 
@@ -23,16 +22,11 @@ pub(crate) async fn allows_cut(
     (volume, rule): (&VolumeName, HistoryRule),
     point_ms: u64,
 ) -> bool {
-    let Some(peers) = service
-        .members
-        .peers()
-        .filter(|_| service.has_mirror(volume))
-    else {
+    if !service.has_mirror(volume) {
         return true;
-    };
+    }
     if service.gossiped(asker, ABLE_KEY).as_deref() == Some(STOPS_CUTS) {
-        let offered = settings::offer(peers, asker, &service.settings.current()).await;
-        return offered.unwrap_or(false);
+        return service.settings.send_to(asker).await;
     }
     let Some(volume) = service.volumes.get(volume) else {
         return false;

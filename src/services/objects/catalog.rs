@@ -22,6 +22,7 @@ use crate::base::listing::ListingQuery;
 use crate::base::record_file::RecordFile;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::base::{clock, format};
+use crate::network::feed::{FeedCursor, FeedLog, FeedPage};
 
 const MAGIC: &[u8; 8] = b"cellfsO1";
 const _: () = assert!(MAGIC[7] == b'0' + format::OBJECTS);
@@ -57,34 +58,12 @@ pub(crate) struct CatalogEntry {
     pub(crate) fate: ObjectFate,
 }
 
-/// A position in a member's entries. Positions hold for one run of that member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CatalogCursor {
-    run: u64,
-    position: usize,
-}
-
-/// Entries in the order in which a member has learned them.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct CatalogPage {
-    pub(crate) entries: Vec<CatalogEntry>,
-    pub(crate) next: CatalogCursor,
-    pub(crate) has_more: bool,
-}
-
 fn volume_key(name: &VolumeName) -> VolumeKey {
     let mut key = [0; 16];
     let mut hasher = blake3::Hasher::new();
     let hasher = hasher.update(name.as_str().as_bytes());
     hasher.finalize_xof().fill(&mut key);
     key
-}
-
-impl CatalogCursor {
-    /// Returns the form that a node gossips for the end of its entries.
-    pub(crate) fn to_gossip(self) -> Option<String> {
-        (self.position > 0).then(|| format!("{:x}:{}", self.run, self.position))
-    }
 }
 
 impl CatalogEntry {
@@ -127,16 +106,16 @@ impl CatalogEntry {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct CatalogTable {
     /// The entries in the order of arrival, including those replaced during this run.
-    log: Vec<CatalogEntry>,
+    log: FeedLog<CatalogEntry>,
     latest: BTreeMap<(VolumeKey, String), usize>,
 }
 
 impl CatalogTable {
     fn get(&self, key: &(VolumeKey, String)) -> Option<CatalogEntry> {
-        self.log.get(*self.latest.get(key)?).copied()
+        self.log.entries().get(*self.latest.get(key)?).copied()
     }
 
     fn is_news(&self, entry: &CatalogEntry) -> bool {
@@ -146,8 +125,8 @@ impl CatalogTable {
 
     fn insert(&mut self, entry: CatalogEntry) {
         if self.is_news(&entry) {
-            self.latest.insert(entry.key(), self.log.len());
-            self.log.push(entry);
+            self.latest.insert(entry.key(), self.log.entries().len());
+            self.log.append([entry]);
         }
     }
 }
@@ -155,7 +134,6 @@ impl CatalogTable {
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct ObjectCatalog {
-    run: u64,
     /// Held for the whole of a change, before `table`.
     file: Mutex<RecordFile<RECORD_BYTES>>,
     table: RwLock<CatalogTable>,
@@ -163,10 +141,11 @@ pub(crate) struct ObjectCatalog {
 
 impl ObjectCatalog {
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
-        let mut table = CatalogTable::default();
+        let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let (log, latest) = (FeedLog::new(run), BTreeMap::new());
+        let mut table = CatalogTable { log, latest };
         let load = |record: &_| CatalogEntry::decode(record).map(|entry| table.insert(entry));
         Ok(Self {
-            run: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
             file: Mutex::new(RecordFile::open(path, *MAGIC, load)?),
             table: RwLock::new(table),
         })
@@ -229,36 +208,15 @@ impl ObjectCatalog {
     }
 
     /// Returns the position after the last entry.
-    pub(crate) fn end(&self) -> CatalogCursor {
-        CatalogCursor {
-            run: self.run,
-            position: read_lock(&self.table).log.len(),
-        }
+    pub(crate) fn end(&self) -> FeedCursor {
+        read_lock(&self.table).log.end()
     }
 
     /// Returns the entries after a cursor. A cursor of another run starts at the beginning.
-    pub(crate) fn page_after(&self, cursor: CatalogCursor) -> CatalogPage {
-        let log = &read_lock(&self.table).log;
-        let start = if cursor.run == self.run {
-            cursor.position
-        } else {
-            0
-        };
-        let entries: Vec<_> = log
-            .iter()
-            .skip(start)
-            .take(PAGE_ENTRIES_MAX)
-            .copied()
-            .collect();
-        let position = start.min(log.len()) + entries.len();
-        CatalogPage {
-            entries,
-            next: CatalogCursor {
-                run: self.run,
-                position,
-            },
-            has_more: position < log.len(),
-        }
+    pub(crate) fn page_after(&self, cursor: FeedCursor) -> FeedPage<CatalogEntry> {
+        read_lock(&self.table)
+            .log
+            .page_after(cursor, PAGE_ENTRIES_MAX)
     }
 
     /// Returns the next objects of a volume by id. The batch is empty after the last object.
@@ -292,7 +250,7 @@ impl ObjectCatalog {
         };
         let mut entries = (table.latest.range((start, Bound::Unbounded)))
             .take_while(|((key, id), _)| *key == volume && id.starts_with(&prefix))
-            .filter_map(|(_, position)| table.log.get(*position).copied())
+            .filter_map(|(_, position)| table.log.entries().get(*position).copied())
             .filter(|entry| entry.fate != ObjectFate::Deleted);
         let page = entries.by_ref().take(query.limit).collect();
         (page, entries.next().is_some())
@@ -308,7 +266,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = |name| ObjectCatalog::open(dir.path().join(name)).unwrap();
         let copy = |from: &ObjectCatalog, to: &ObjectCatalog| {
-            to.merge(from.page_after(CatalogCursor::default()).entries)
+            to.merge(from.page_after(FeedCursor::default()).entries)
                 .unwrap();
         };
         let volume: VolumeName = "cell".parse().unwrap();

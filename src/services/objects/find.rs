@@ -1,6 +1,6 @@
 //! Client and server for looking up content by id on members.
 //!
-//! A request is a single frame on a new stream: `length u32 le | 5 | postcard`. The response starts
+//! The response to a [`FindRequest`] starts
 //! with a status byte. After [`GIVEN`] follow, for a file, the manifest head and a pack of the
 //! whole manifest, or, for a git object, a pack of only the object. The transfer service then
 //! fetches a file's chunks from any member.
@@ -14,11 +14,12 @@ mod tests;
 use std::io;
 use std::io::{Read, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
@@ -28,8 +29,8 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::base::timeouts;
 use crate::model::record::model::FileKind;
-use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
-use crate::network::transfer::scheduler::wire::{ABSENT, GIVEN};
+use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
+use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
 use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead};
 use crate::storage::chunk::{Sha256, manifest};
 use crate::storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
@@ -37,17 +38,24 @@ use crate::storage::git::{incoming, pack};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
 
-/// Request kind for a lookup by content id.
-pub(crate) const KIND_FIND: u8 = 5;
-/// Maximum request size, excluding the length prefix.
-const REQUEST_BYTES_MAX: usize = 512;
+/// The status bytes of a response.
+const ABSENT: u8 = 0;
+const GIVEN: u8 = 1;
 /// Packs up to this size go to the journal first.
 const SMALL_PACK_BYTES: u64 = JOURNALED_COMMIT_BYTES_MAX as u64;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct FindRequest {
+pub(super) struct FindRequest {
     volume: VolumeName,
     id: Cid,
+}
+
+impl PeerRequest for FindRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::ContentById;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 128;
+    const TIMEOUT: Duration = timeouts::CONTENT_QUERY;
+    const SERVED_MAX: usize = 8;
 }
 
 /// The body of a response, after the status byte. Reads block, so use a blocking thread.
@@ -67,10 +75,9 @@ impl Read for FindResponse {
 async fn send_request(
     peers: &PeerNetwork,
     peer: NodeId,
-    frame: &[u8],
+    request: &FindRequest,
 ) -> io::Result<Option<FindResponse>> {
-    let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
-    to.write_all(frame).await?;
+    let RequestStreams { mut to, mut from } = peers.open(peer, request).await?;
     to.finish();
     let runtime = Handle::current();
     Ok((from.read_u8().await? == GIVEN).then_some(FindResponse { from, runtime }))
@@ -93,19 +100,10 @@ impl ObjectService {
             return Err("no other node is connected".to_owned());
         }
         let volume = volume.name().clone();
-        let body = postcard::to_extend(&FindRequest { volume, id }, vec![KIND_FIND]);
-        let body = body.map_err(|e| e.to_string())?;
-        let mut frame = u32::try_from(body.len())
-            .unwrap_or(u32::MAX)
-            .to_le_bytes()
-            .to_vec();
-        frame.extend_from_slice(&body);
-        let frame = &frame;
+        let request = &FindRequest { volume, id };
         let one = |(peer, _)| async move {
-            (
-                peer,
-                limit_silence(timeouts::CONTENT_QUERY, send_request(peers, peer, frame)).await,
-            )
+            let answer = send_request(peers, peer, request);
+            (peer, limit_silence(FindRequest::TIMEOUT, answer).await)
         };
         let mut answers: FuturesUnordered<_> = connected.into_iter().map(one).collect();
         let take = Arc::new(take);
@@ -193,20 +191,13 @@ pub(crate) fn receive_object(id: &Oid, response: impl Read) -> Result<GitObject,
         .ok_or_else(|| "the peer sent the wrong object".to_owned())
 }
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
+/// Serves a member's request.
+pub(super) async fn serve(
     service: Arc<ObjectService>,
-    len: u32,
-    mut request: RecvStream,
-    reply: SendStream,
+    _: NodeId,
+    ask: FindRequest,
+    RequestStreams { to: reply, .. }: RequestStreams,
 ) -> io::Result<()> {
-    let len = len as usize;
-    if !(1..=REQUEST_BYTES_MAX).contains(&len) {
-        return Err(io::Error::other("invalid request length"));
-    }
-    let mut body = vec![0; len - 1];
-    limit_silence(timeouts::TRANSFER, request.read_exact(&mut body)).await??;
-    let ask: FindRequest = postcard::from_bytes(&body).map_err(io::Error::other)?;
     let work = tokio::task::spawn_blocking(move || {
         let mut to = io::BufWriter::with_capacity(64 << 10, SyncIoBridge::new(reply));
         write_response(&service, &ask, &mut to)?;

@@ -1,34 +1,55 @@
 //! Copies the object catalog between members.
 //!
-//! Each node gossips the end of its catalog. A node that sees a new end asks for the entries that
-//! follow its cursor. Threads: the runtime.
+//! Each node offers its catalog as a feed, and merges the feeds of the others. Threads: the runtime.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use futures::StreamExt;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::ObjectService;
-use super::catalog::{CatalogCursor, CatalogEntry, CatalogPage};
+use super::catalog::CatalogEntry;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
-use crate::network::peers::{PeerEvent, limit_silence};
+use crate::network::feed::{FeedCursor, FeedPage, FeedReader};
+use crate::network::peers::PeerEvent;
+use crate::network::request::{PeerRequest, RequestError, RequestKind};
 use crate::services::blocking::Blocking;
-use crate::services::levels::wire::ReplicaQuery;
-use crate::services::members::query::QueryFailure;
 
 /// The gossip key with the end of a node's catalog.
 pub(crate) const GOSSIP_KEY: &str = "objects";
-/// The members that are asked at once, and the objects that are looked up at once.
-pub(crate) const CONCURRENCY: usize = 8;
+
+/// Asks for the entries of a member's catalog after a cursor.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CatalogRequest(FeedCursor);
+
+impl PeerRequest for CatalogRequest {
+    type Answer = FeedPage<CatalogEntry>;
+    const KIND: RequestKind = RequestKind::Catalog;
+    const BYTES_MAX: usize = FeedCursor::BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::REQUEST;
+    const ANSWER_BYTES_MAX: usize = 1 << 20;
+    const SERVED_MAX: usize = 1024;
+}
+
+pub(super) async fn serve(
+    service: Arc<ObjectService>,
+    _: NodeId,
+    CatalogRequest(cursor): CatalogRequest,
+) -> CommandResult<FeedPage<CatalogEntry>> {
+    service
+        .blocking(move |it| Ok(it.catalog.page_after(cursor)))
+        .await
+}
 
 /// How far this node has copied each member's catalog.
 #[derive(Debug, Default)]
 pub(crate) struct CatalogSync {
-    cursors: Mutex<BTreeMap<NodeId, CatalogCursor>>,
+    cursors: Mutex<BTreeMap<NodeId, FeedCursor>>,
     /// Signalled when this catalog or a member's catalog may have changed.
     pub(crate) changed: Notify,
 }
@@ -46,45 +67,58 @@ impl CatalogSync {
     }
 }
 
+impl FeedReader for Arc<ObjectService> {
+    type Entry = CatalogEntry;
+    type Error = RequestError;
+
+    fn cursor(&self, peer: NodeId) -> FeedCursor {
+        lock(&self.sync.cursors)
+            .get(&peer)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    async fn request_page(
+        &self,
+        peer: NodeId,
+        cursor: FeedCursor,
+    ) -> Result<FeedPage<CatalogEntry>, RequestError> {
+        self.members.call(peer, &CatalogRequest(cursor)).await
+    }
+
+    // The latest entry wins, so an outdated page does no harm.
+    async fn store_page(
+        &self,
+        peer: NodeId,
+        _: FeedCursor,
+        page: FeedPage<CatalogEntry>,
+    ) -> Result<bool, RequestError> {
+        if let Err(error) = self.merge_catalog(page.entries).await {
+            tracing::warn!(%error, "cannot store a member's objects");
+            return Err(RequestError::Unreachable);
+        }
+        lock(&self.sync.cursors).insert(peer, page.next);
+        Ok(true)
+    }
+}
+
 impl ObjectService {
     /// Returns whether every connected member with a changed catalog has answered.
     pub(crate) async fn copy_changed_catalogs(self: &Arc<Self>) -> bool {
         let Some(peers) = self.members.peers() else {
             return false;
         };
-        let gossip = peers.states();
-        let mut changed: Vec<NodeId> = peers.connected().iter().map(|(node, _)| *node).collect();
-        changed.retain(|node| {
-            let end = gossip.get(node).and_then(|state| state.get(GOSSIP_KEY));
-            let cursor = lock(&self.sync.cursors).get(node).copied();
-            end.is_some() && end != cursor.and_then(CatalogCursor::to_gossip).as_ref()
-        });
-        let copies = futures::stream::iter(changed).map(|node| self.copy_catalog(node));
-        let results: Vec<_> = copies.buffer_unordered(CONCURRENCY).collect().await;
-        results.iter().all(Result::is_ok)
+        self.follow(peers.values_of_connected_writers(GOSSIP_KEY))
+            .await
     }
 
     /// Merges the entries of a member's catalog that this node has not seen.
-    pub(crate) async fn copy_catalog(self: &Arc<Self>, peer: NodeId) -> Result<(), QueryFailure> {
+    pub(crate) async fn copy_catalog(self: &Arc<Self>, peer: NodeId) -> Result<(), RequestError> {
         // A read-only member has only entries that it got from others.
-        while self.members.may_write(peer) {
-            let cursor = lock(&self.sync.cursors).get(&peer).copied();
-            let query = ReplicaQuery::Catalog(cursor.unwrap_or_default());
-            let page = limit_silence(
-                timeouts::REQUEST,
-                self.members.query::<CatalogPage>(peer, &query),
-            );
-            let page = page.await.map_err(|_| QueryFailure::Unreachable)??;
-            if let Err(error) = self.merge_catalog(page.entries).await {
-                tracing::warn!(%error, "cannot store a member's objects");
-                return Err(QueryFailure::Unreachable);
-            }
-            lock(&self.sync.cursors).insert(peer, page.next);
-            if !page.has_more {
-                break;
-            }
+        match self.members.may_write(peer) {
+            true => self.catch_up(peer).await,
+            false => Ok(()),
         }
-        Ok(())
     }
 
     pub(crate) async fn merge_catalog(
@@ -98,5 +132,34 @@ impl ObjectService {
             self.sync.changed.notify_one();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::feed::FeedLog;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+    use crate::services::objects::catalog::ObjectFate;
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let mut log = FeedLog::new(9);
+        let entry = [&[7; 16][..], &[8; 32], b"\x05\x06\x02"].concat();
+        log.append([postcard::from_bytes::<CatalogEntry>(&entry).unwrap()]);
+        let CatalogEntry {
+            sha256,
+            len,
+            time_ms,
+            fate,
+            ..
+        } = log.entries()[0];
+        assert_eq!(
+            (sha256, len, time_ms, fate),
+            ([8; 32], 5, 6, ObjectFate::Deleted)
+        );
+        assert_request_bytes(&CatalogRequest(log.end()), &[b"\x08\x02\x09\x01"]);
+        let page = log.page_after(FeedCursor::default(), 1);
+        assert_answer_bytes::<CatalogRequest>(page, &[&[1], &entry, b"\x09\x01\0"]);
     }
 }

@@ -14,7 +14,8 @@ use tokio_util::io::SyncIoBridge;
 
 use super::ReplicationService;
 use super::fetch_handle::{FetchHandle, FetchReader};
-use super::segments::SegmentReader;
+use super::segments::SegmentInbox;
+use super::wire::{ClosureRequest, StreamRequest, StreamTerms, read_ids};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
@@ -22,8 +23,8 @@ use crate::network::replicator::machine::WantedHead;
 use crate::network::replicator::stream::spool::{FetchSpool, SpooledFetch};
 use crate::network::replicator::stream::{StreamError, StreamHeader, spool};
 use crate::network::replicator::{HeadAnnouncement, exchange, stream};
+use crate::network::request::RequestError;
 use crate::services::blocking::Blocking;
-use crate::services::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
 use crate::storage::git::incoming;
 use crate::storage::git::incoming::{IncomingError, QuarantinedPack};
 use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
@@ -37,7 +38,7 @@ pub(crate) enum FetchError {
     #[error("connection: {0}")]
     Io(#[from] io::Error),
     #[error("peer: {0}")]
-    Peer(#[from] crate::network::peers::PeersError),
+    Peer(#[from] RequestError),
     #[error("the fetch was given up")]
     GivenUp,
     #[error("the peer has none of the wanted heads")]
@@ -294,25 +295,29 @@ impl PeerFetch {
     ) -> Result<(Vec<Oid>, impl Read + use<>), FetchError> {
         let peers = self.service.members.peers();
         let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
-        let (to, answer) = Handle::current().block_on(async {
-            tokio::select! {
-                opened = peers.request(self.under_way.from) => Ok(opened?),
-                () = self.under_way.cancelled() => Err(FetchError::GivenUp),
-            }
-        })?;
         let request = ClosureRequest {
             volume: self.volume.name().clone(),
             want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
             have,
         };
-        let (answer, inbox) = SegmentReader::new(answer);
-        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(self.under_way.from);
+        let (peer, (inbox, read_from)) = (self.under_way.from, SegmentInbox::open());
+        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(peer);
         let segments = is_wide.then_some(inbox.token);
         self.under_way.expect_segments(is_wide.then_some(inbox));
-        let terms = terms.map(|it| StreamTerms { segments, ..it });
-        let mut to = SyncIoBridge::new(to);
-        send_request(&mut to, &request, terms)?;
-        to.shutdown()?;
+        let open = async {
+            match terms.map(|it| StreamTerms { segments, ..it }) {
+                Some(terms) => peers.open(peer, &StreamRequest(request, terms)).await,
+                None => peers.open(peer, &request).await,
+            }
+        };
+        let mut streams = Handle::current().block_on(async {
+            tokio::select! {
+                opened = open => Ok(opened?),
+                () = self.under_way.cancelled() => Err(FetchError::GivenUp),
+            }
+        })?;
+        streams.to.finish();
+        let answer = read_from(streams.from);
         let mut answer = SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone()));
         match read_ids(&mut answer, want.len())? {
             ids if ids.is_empty() => Err(FetchError::NotHere),

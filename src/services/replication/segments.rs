@@ -12,17 +12,17 @@ use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::sync::mpsc;
 
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
-use crate::services::request_wire::frame;
+use crate::network::request::{PeerRequest, RequestKind, RequestStreams};
 
-pub(crate) const KIND_SEGMENT: u8 = 34;
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// A smaller congestion window does not fill the window of one stream.
 const WIDE_WINDOW_BYTES_MIN: u64 = 3 << 19;
@@ -38,6 +38,13 @@ pub(crate) struct SegmentHeader {
     pub(crate) token: ResponseToken,
     /// The first segment follows the response's own stream, and has the index 0.
     index: u32,
+}
+
+impl PeerRequest for SegmentHeader {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Segment;
+    const BYTES_MAX: usize = 10 + 5;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
 }
 
 /// Returns how many segments may be unread, or 0 if one stream is enough.
@@ -102,12 +109,13 @@ impl SegmentSender {
         {
             let _end = limit_silence(timeouts::TRANSFER, oldest.read(&mut [0])).await??;
         }
-        let (mut segment, answer) = peers.request(self.peer).await.map_err(io::Error::other)?;
-        segment.write_all(&frame(KIND_SEGMENT, &self.next)?).await?;
+        let segment = peers.open(self.peer, &self.next).await?;
         self.next.index += 1;
-        segment.set_priority(priority.saturating_sub_unsigned(self.next.index));
-        self.unread.push_back(answer);
-        std::mem::replace(current, segment).finish();
+        segment
+            .to
+            .set_priority(priority.saturating_sub_unsigned(self.next.index));
+        self.unread.push_back(segment.from);
+        std::mem::replace(current, segment.to).finish();
         self.written = 0;
         Ok(())
     }
@@ -124,6 +132,22 @@ pub(crate) struct SegmentInbox<R = RecvStream> {
 }
 
 impl<R> SegmentInbox<R> {
+    /// Returns an inbox, and what makes a reader of the response's own stream. The inbox has to exist
+    /// before the request leaves. Once it is dropped, no further segment is awaited.
+    pub(crate) fn open() -> (Self, impl FnOnce(R) -> SegmentReader<R>) {
+        static NEXT_TOKEN: AtomicU64 = AtomicU64::new(0);
+        let (to_reader, arrivals) = mpsc::channel(UNREAD_SEGMENTS_MAX);
+        let read_from = |first| SegmentReader {
+            current: first,
+            acknowledge: None,
+            next_index: 0,
+            early: BTreeMap::new(),
+            arrivals,
+        };
+        let token = NEXT_TOKEN.fetch_add(1, Ordering::Relaxed);
+        (Self { token, to_reader }, read_from)
+    }
+
     /// Passes a segment to the reader. A reader that is gone drops the segment, which ends the sender.
     pub(crate) fn deliver(&self, header: SegmentHeader, segment: ArrivedSegment<R>) {
         let _dropped_if_unwanted = self.to_reader.try_send((header.index, segment));
@@ -137,23 +161,6 @@ pub(crate) struct SegmentReader<R = RecvStream> {
     next_index: u32,
     early: BTreeMap<u32, ArrivedSegment<R>>,
     arrivals: mpsc::Receiver<(u32, ArrivedSegment<R>)>,
-}
-
-impl<R> SegmentReader<R> {
-    /// Returns the reader and its inbox. Once the inbox is dropped, no further segment is awaited.
-    pub(crate) fn new(first: R) -> (Self, SegmentInbox<R>) {
-        static NEXT_TOKEN: AtomicU64 = AtomicU64::new(0);
-        let (to_reader, arrivals) = mpsc::channel(UNREAD_SEGMENTS_MAX);
-        let reader = Self {
-            current: first,
-            acknowledge: None,
-            next_index: 0,
-            early: BTreeMap::new(),
-            arrivals,
-        };
-        let token = NEXT_TOKEN.fetch_add(1, Ordering::Relaxed);
-        (reader, SegmentInbox { token, to_reader })
-    }
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for SegmentReader<R> {
@@ -197,6 +204,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn released_request_keeps_its_bytes() {
+        let header = SegmentHeader {
+            token: 9,
+            index: 300,
+        };
+        crate::network::request::assert_request_bytes(&header, &[b"\x22\x09\xac\x02"]);
+    }
+
+    #[test]
     fn unread_segments_follow_the_congestion_window() {
         let counts = [500_000, 1_600_000, 4 << 20, u64::MAX].map(count_segments);
         assert_eq!(counts, [0, 4, 9, UNREAD_SEGMENTS_MAX]);
@@ -204,7 +220,8 @@ mod tests {
 
     #[tokio::test]
     async fn segments_are_read_in_order_and_acknowledged_at_their_end() {
-        let (mut reader, inbox) = SegmentReader::new(&b"a"[..]);
+        let (inbox, read_from) = SegmentInbox::open();
+        let mut reader = read_from(&b"a"[..]);
         let acknowledged = Arc::new(AtomicU64::new(0));
         let deliver = |index, bytes: &'static [u8]| {
             let (token, count) = (inbox.token, acknowledged.clone());
@@ -241,7 +258,8 @@ mod tests {
 
     #[tokio::test]
     async fn response_without_an_inbox_ends_with_its_stream() {
-        let (mut reader, inbox) = SegmentReader::new(&b"whole"[..]);
+        let (inbox, read_from) = SegmentInbox::open();
+        let mut reader = read_from(&b"whole"[..]);
         drop(inbox);
         let mut text = String::new();
         reader.read_to_string(&mut text).await.unwrap();

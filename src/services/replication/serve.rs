@@ -10,15 +10,18 @@ use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 
 use super::ReplicationService;
-use super::segments::SegmentSender;
+use super::fetch_handle::FetchHandle;
+use super::segments::{SegmentHeader, SegmentSender};
+use super::traffic::own_backlog;
+use super::wire::{BacklogRequest, ClosureRequest, StreamRequest, StreamTerms, write_ids};
 use crate::base::compression::CompressionEffort;
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
 use crate::network::peers::{PeerNetwork, SendStream};
 use crate::network::replicator::exchange;
 use crate::network::replicator::stream::SendPlan;
+use crate::network::request::{JsonText, RequestStreams, RequestTable};
 use crate::network::transfer::PRIORITY_BELOW_READERS;
-use crate::services::request_wire::{ClosureRequest, StreamTerms};
 use crate::storage::git::incoming;
 use crate::storage::git::incoming::IncomingError;
 use crate::volume::Volume;
@@ -73,8 +76,48 @@ impl Write for ResponseWriter<'_> {
     }
 }
 
+impl ReplicationService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve_streams(self, |this, peer, request: ClosureRequest, streams| {
+            this.serve_objects(peer, (request, None), streams)
+        });
+        table.serve_streams(
+            self,
+            |this, peer, StreamRequest(request, terms), streams| {
+                this.serve_objects(peer, (request, Some(terms)), streams)
+            },
+        );
+        table.serve_streams(
+            self,
+            |this, peer, header: SegmentHeader, streams| async move {
+                FetchHandle::deliver_segment(
+                    this.fetches().values(),
+                    (peer, header),
+                    (streams.from, streams.to),
+                );
+                io::Result::Ok(())
+            },
+        );
+        table.serve(self, |this, _, BacklogRequest| async move {
+            io::Result::Ok(JsonText(own_backlog(&this)))
+        });
+    }
+
+    async fn serve_objects(
+        self: Arc<Self>,
+        peer: NodeId,
+        asked: (ClosureRequest, Option<StreamTerms>),
+        streams: RequestStreams,
+    ) -> io::Result<()> {
+        let work = move || serve(&self, peer, asked, streams.to);
+        let objects = tokio::task::spawn_blocking(work).await??;
+        tracing::debug!(peer = %peer.short(), objects, "served");
+        Ok(())
+    }
+}
+
 /// Answers with a stream, or without terms with a pack. Returns the number of objects.
-pub(crate) fn serve(
+fn serve(
     service: &ReplicationService,
     peer: NodeId,
     (request, terms): (ClosureRequest, Option<StreamTerms>),
@@ -90,11 +133,7 @@ pub(crate) fn serve(
     let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
     let volume = service.volumes.get(&request.volume);
     let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.servable_heads(&want));
-    let count = u32::try_from(want.len()).map_err(io::Error::other)?;
-    to.write_all(&count.to_le_bytes())?;
-    for id in &want {
-        to.write_all(id.as_slice())?;
-    }
+    write_ids(&mut to, &want)?;
     // Flush now to show liveness: enumerating the missing objects can be slow.
     to.flush()?;
     let mut sent = 0;

@@ -8,14 +8,10 @@
 //! Threads: the runtime, with surveys on blocking threads.
 
 use std::collections::HashSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::RetentionService;
@@ -25,78 +21,60 @@ use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
 use crate::model::lifetime::KeepReason;
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
 use crate::services::blocking::Blocking;
-use crate::services::request_wire;
 use crate::storage::chunk::Sha256;
 
-/// The request kind of a [`ConsentRequest`].
-pub(crate) const KIND_CONSENT: u8 = 11;
 /// The most files in one request, which has at most 1 MiB.
 const FILES_MAX: usize = 16_384;
 /// How long a member waits for the commits of the asking node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The members that are asked at once.
-const CONCURRENCY: usize = 16;
-
-/// Bounds the requests that are answered at once. Further requests wait.
-static ANSWER_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// The answer has a flag for each file that is still needed, or is `None` if the member lacks `heads`.
 #[derive(Debug, Serialize, Deserialize)]
-struct ConsentRequest {
+pub(super) struct ConsentRequest {
     volume: VolumeName,
     heads: Vec<Dot>,
     files: Vec<[u8; 32]>,
 }
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<RetentionService>,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let exchange = async {
-        let _permit = ANSWER_PERMITS.acquire().await.map_err(io::Error::other)?;
-        let request = request_wire::read_body(len, &mut request).await?;
-        let needed = service
-            .find_needed(request)
-            .await
-            .map_err(io::Error::other)?;
-        let answer = postcard::to_stdvec(&needed).map_err(io::Error::other)?;
-        reply.write_all(&answer).await
-    };
-    limit_silence(timeouts::HISTORY_INQUIRY, exchange).await??;
-    reply.finish();
-    Ok(())
+impl PeerRequest for ConsentRequest {
+    type Answer = Option<Vec<bool>>;
+    const KIND: RequestKind = RequestKind::Consent;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::HISTORY_INQUIRY;
+    const ANSWER_BYTES_MAX: usize = 2 * FILES_MAX;
+    const SERVED_MAX: usize = 4;
 }
 
-impl RetentionService {
-    async fn find_needed(
-        self: &Arc<Self>,
-        request: ConsentRequest,
-    ) -> CommandResult<Option<Vec<bool>>> {
-        if self.volumes.get(&request.volume).is_none()
-            && !self.roles.hosts_volume(self.members.id(), &request.volume)
-        {
-            return Ok(Some(vec![false; request.files.len()]));
-        }
-        let caught_up = || async {
-            let volume = self.volumes.get(&request.volume)?;
-            volume.view().contains(&request.heads).then_some(volume)
-        };
-        let waiting = async {
-            loop {
-                if let Some(volume) = self.volumes.check_or_wait(caught_up()).await {
-                    return volume;
-                }
+pub(super) async fn find_needed(
+    service: Arc<RetentionService>,
+    _: NodeId,
+    request: ConsentRequest,
+) -> CommandResult<Option<Vec<bool>>> {
+    if service.volumes.get(&request.volume).is_none()
+        && !service
+            .roles
+            .hosts_volume(service.members.id(), &request.volume)
+    {
+        return Ok(Some(vec![false; request.files.len()]));
+    }
+    let caught_up = || async {
+        let volume = service.volumes.get(&request.volume)?;
+        volume.view().contains(&request.heads).then_some(volume)
+    };
+    let waiting = async {
+        loop {
+            if let Some(volume) = service.volumes.check_or_wait(caught_up()).await {
+                return volume;
             }
-        };
-        let Ok(volume) = timeout(CATCH_UP_TIMEOUT, waiting).await else {
-            return Ok(None);
-        };
-        self.blocking(move |this| {
+        }
+    };
+    let Ok(volume) = timeout(CATCH_UP_TIMEOUT, waiting).await else {
+        return Ok(None);
+    };
+    service
+        .blocking(move |this| {
             this.observe_members();
             let survey = this.survey_stored_policy(&volume, &this.members.connected())?;
             let is_needed = |sha256| {
@@ -110,8 +88,9 @@ impl RetentionService {
             Ok(Some(request.files.into_iter().map(is_needed).collect()))
         })
         .await
-    }
+}
 
+impl RetentionService {
     /// Removes from `files` the content that a member needs or has not answered for. Returns the
     /// reason if any content was removed.
     pub(crate) async fn ask_for_consent(
@@ -127,10 +106,12 @@ impl RetentionService {
                 heads: survey.view.head_dots(),
                 files: batch.iter().map(|it| it.0).collect(),
             };
-            let ask = |peer| async move { (peer, self.ask_member(peer, request).await) };
-            let asks = futures::stream::iter(members.to_vec()).map(ask);
-            let mut answers = asks.buffer_unordered(CONCURRENCY);
-            while let Some((peer, answer)) = answers.next().await {
+            for (peer, answer) in self.members.call_each(members.to_vec(), request).await {
+                let answer = match answer {
+                    Some(Some(flags)) if flags.len() == batch.len() => Ok(flags),
+                    Some(None) => Err("has not received the latest commits"),
+                    _ => Err(self.explain_silence(peer)),
+                };
                 let why = answer.as_ref().err().copied();
                 let flags = answer.unwrap_or_else(|_| vec![true; batch.len()]);
                 if flags.contains(&true) {
@@ -145,28 +126,37 @@ impl RetentionService {
         blocked
     }
 
-    /// Returns a flag for each file of the request, or why the member has not answered.
-    async fn ask_member(
-        &self,
-        peer: NodeId,
-        request: &ConsentRequest,
-    ) -> Result<Vec<bool>, &'static str> {
-        let exchange = async {
-            let peers = self.members.require_peers().map_err(io::Error::other)?;
-            let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
-            to.write_all(&request_wire::frame(KIND_CONSENT, request)?)
-                .await?;
-            to.finish();
-            let bytes = from.read_all(2 * FILES_MAX).await?;
-            postcard::from_bytes::<Option<Vec<bool>>>(&bytes).map_err(io::Error::other)
-        };
-        match limit_silence(timeouts::HISTORY_INQUIRY, exchange).await {
-            Ok(Ok(Some(flags))) if flags.len() == request.files.len() => Ok(flags),
-            Ok(Ok(None)) => Err("has not received the latest commits"),
-            _ if !self.supports_retention(peer) => {
-                Err("runs a release without retention; upgrade that node")
-            }
-            _ => Err("does not answer"),
+    /// Says why a member has not answered a request about retention.
+    pub(super) fn explain_silence(&self, peer: NodeId) -> &'static str {
+        match self.supports_retention(peer) {
+            true => "does not answer",
+            false => "runs a release without retention; upgrade that node",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let (volume, files) = ("cell".parse().unwrap(), vec![[8; 32]]);
+        let heads = vec![Dot {
+            branch: BranchId(5),
+            seq: 6,
+        }];
+        assert_request_bytes(
+            &ConsentRequest {
+                volume,
+                heads,
+                files,
+            },
+            &[b"\x0b\x04cell\x01\x05\x06\x01", &[8; 32]],
+        );
+        assert_answer_bytes::<ConsentRequest>(Some(vec![true, false]), &[&[1, 2, 1, 0]]);
+        assert_answer_bytes::<ConsentRequest>(None, &[&[0]]);
     }
 }

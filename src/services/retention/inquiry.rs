@@ -1,103 +1,100 @@
-//! Two questions to connected members: how far their purges are, and whether they agree to a cut.
+//! Questions to connected members: how far their purges are, whether they store a volume, and whether
+//! they agree to a cut.
 //!
 //! A release without retention resets the stream, which counts as no answer. Threads: the runtime.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
 
 use super::{RetentionService, majority};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::{clock, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
 use crate::network::replicator::exchange::oid_to_bytes;
+use crate::network::request::{
+    LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable,
+};
 use crate::services::blocking::Blocking;
 use crate::services::mirrors::consent::allows_cut;
-use crate::services::request_wire;
 use crate::volume::gaps::{HistoryRule, PurgeProgress};
-
-/// The request kind of a [`RemovalInquiry`].
-pub(crate) const KIND_INQUIRY: u8 = 18;
-const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// The members that are asked at once.
-const CONCURRENCY: usize = 16;
-
-#[derive(Debug, Serialize, Deserialize)]
-enum RemovalInquiry {
-    /// The answer is a [`PurgeList`].
-    Purges,
-    /// The answer says whether the member's own policy and clock allow the cut.
-    MayCut {
-        volume: VolumeName,
-        policy: RetentionPolicy,
-        ref_patterns: Vec<String>,
-        /// The time of the latest cut point.
-        point_ms: u64,
-        /// The time by which the asker chose the snapshots.
-        now_ms: u64,
-    },
-    /// The answer says whether the member has the volume, or is to get it.
-    Stores(VolumeName),
-}
 
 /// The purges that a node knows, each with the volume, the note and the node's progress.
 pub(crate) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
+#[derive(Debug, Serialize, Deserialize)]
+struct PurgesRequest;
+
+impl PeerRequest for PurgesRequest {
+    type Answer = PurgeList;
+    const KIND: RequestKind = RequestKind::Purges;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+    const ANSWER_BYTES_MAX: usize = 4 << 20;
+}
+
+/// Asks whether the member has a volume, or is to get it.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoresRequest(VolumeName);
+
+impl PeerRequest for StoresRequest {
+    type Answer = bool;
+    const KIND: RequestKind = RequestKind::StoresVolume;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+}
+
+/// Asks whether the member's own policy and clock allow a cut.
+#[derive(Debug, Serialize, Deserialize)]
+struct CutRequest {
+    volume: VolumeName,
+    policy: RetentionPolicy,
+    ref_patterns: Vec<String>,
+    /// The time of the latest cut point.
+    point_ms: u64,
+    /// The time by which the asker chose the snapshots.
+    now_ms: u64,
+}
+
+impl PeerRequest for CutRequest {
+    type Answer = bool;
+    const KIND: RequestKind = RequestKind::MayCut;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+}
+
+pub(super) fn serve_requests(service: &Arc<RetentionService>, table: &mut RequestTable) {
+    table.serve(service, |it, _, PurgesRequest| async move {
+        it.own_purges().await
+    });
+    table.serve(service, |it, _, StoresRequest(name)| async move {
+        CommandResult::Ok(
+            it.volumes.get(&name).is_some() || it.roles.hosts_volume(it.members.id(), &name),
+        )
+    });
+    table.serve(service, agree_to_cut);
+}
+
+async fn agree_to_cut(
     service: Arc<RetentionService>,
     peer: NodeId,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let exchange = async {
-        let answer = match request_wire::read_body(len, &mut request).await? {
-            RemovalInquiry::Purges => {
-                postcard::to_stdvec(&service.own_purges().await.map_err(io::Error::other)?)
-            }
-            RemovalInquiry::Stores(name) => postcard::to_stdvec(
-                &(service.volumes.get(&name).is_some()
-                    || service.roles.hosts_volume(service.members.id(), &name)),
-            ),
-            RemovalInquiry::MayCut {
-                volume,
-                policy,
-                ref_patterns,
-                point_ms,
-                now_ms,
-            } => {
-                let (own, own_ms) = (
-                    service.inventory.stored_history_rule(&volume),
-                    clock::now_ms(),
-                );
-                let agrees = own.is_some_and(|it| it.policy == policy && it.ref_patterns == ref_patterns)
-                    && point_ms <= policy.horizon_ms(own_ms)
-                    // A clock that is ahead would drop the oldest snapshots early.
-                    && policy.day_ends_ms(now_ms).last() <= policy.day_ends_ms(own_ms).last()
-                    && policy.month_ends_ms(now_ms).last() <= policy.month_ends_ms(own_ms).last();
-                let rule = HistoryRule {
-                    policy,
-                    ref_patterns,
-                };
-                postcard::to_stdvec(
-                    &(agrees
-                        && allows_cut(&service.mirrors, peer, (&volume, rule), point_ms).await),
-                )
-            }
-        };
-        reply.write_all(&answer.map_err(io::Error::other)?).await
+    cut: CutRequest,
+) -> CommandResult<bool> {
+    let (policy, ref_patterns, own_ms) = (cut.policy, cut.ref_patterns, clock::now_ms());
+    let rule = HistoryRule {
+        policy,
+        ref_patterns,
     };
-    limit_silence(timeouts::INQUIRY, exchange).await??;
-    reply.finish();
-    Ok(())
+    Ok(
+        service.inventory.stored_history_rule(&cut.volume).as_ref() == Some(&rule)
+        && cut.point_ms <= policy.horizon_ms(own_ms)
+        // A clock that is ahead would drop the oldest snapshots early.
+        && policy.day_ends_ms(cut.now_ms).last() <= policy.day_ends_ms(own_ms).last()
+        && policy.month_ends_ms(cut.now_ms).last() <= policy.month_ends_ms(own_ms).last()
+        && allows_cut(&service.mirrors, peer, (&cut.volume, rule), cut.point_ms).await,
+    )
 }
 
 impl RetentionService {
@@ -119,24 +116,17 @@ impl RetentionService {
 
     /// Asks each connected member for its purges.
     pub(crate) async fn ask_for_purges(&self) -> Vec<(NodeId, Option<PurgeList>)> {
-        self.inquire(&RemovalInquiry::Purges).await
+        self.members
+            .call_each(self.members.connected(), &PurgesRequest)
+            .await
     }
 
     /// Returns the connected members that have nothing of a volume.
     pub(crate) async fn members_without(&self, volume: &VolumeName) -> Vec<NodeId> {
-        let answers = self
-            .inquire::<bool>(&RemovalInquiry::Stores(volume.clone()))
-            .await;
+        let (members, request) = (self.members.connected(), StoresRequest(volume.clone()));
+        let answers = self.members.call_each(members, &request).await;
         let without = answers.into_iter().filter(|it| it.1 == Some(false));
         without.map(|it| it.0).collect()
-    }
-
-    async fn inquire<T: DeserializeOwned>(
-        &self,
-        inquiry: &RemovalInquiry,
-    ) -> Vec<(NodeId, Option<T>)> {
-        let members = self.members.connected();
-        ask_members(self, members, (KIND_INQUIRY, inquiry), timeouts::INQUIRY).await
     }
 }
 
@@ -148,19 +138,21 @@ pub(crate) async fn ask_to_cut(
     point_ms: u64,
     now_ms: u64,
 ) -> Result<(), String> {
-    let inquiry = RemovalInquiry::MayCut {
+    let inquiry = CutRequest {
         volume: volume.clone(),
         policy: rule.policy,
         ref_patterns: rule.ref_patterns.clone(),
         point_ms,
         now_ms,
     };
-    let answers = service.inquire::<bool>(&inquiry).await;
+    let answers = service
+        .members
+        .call_each(service.members.connected(), &inquiry)
+        .await;
     if let Some(&(peer, answer)) = answers.iter().find(|it| it.1 != Some(true)) {
         let why = match answer {
             Some(_) => "has another policy, or a clock that is behind",
-            None if service.supports_retention(peer) => "does not answer",
-            None => "runs a release without retention; upgrade that node",
+            None => service.explain_silence(peer),
         };
         return Err(format!("node {} {why}", service.members.name_of(peer)));
     }
@@ -170,24 +162,32 @@ pub(crate) async fn ask_to_cut(
     majority::check(service, &Vec::from_iter(answers.iter().map(|it| it.0)))
 }
 
-/// Sends a request of the given kind to each member. `None` stands for a missing answer.
-pub(crate) async fn ask_members<T: DeserializeOwned>(
-    service: &RetentionService,
-    members: Vec<NodeId>,
-    (kind, body): (u8, &(impl Serialize + Sync)),
-    limit: Duration,
-) -> Vec<(NodeId, Option<T>)> {
-    let ask = |peer| async move {
-        let exchange = async {
-            let (mut to, mut from) = service.members.peers()?.request(peer).await.ok()?;
-            to.write_all(&request_wire::frame(kind, body).ok()?)
-                .await
-                .ok()?;
-            to.finish();
-            postcard::from_bytes(&from.read_all(ANSWER_BYTES_MAX).await.ok()?).ok()
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let volume = || "cell".parse::<VolumeName>().unwrap();
+        assert_request_bytes(&PurgesRequest, &[b"\x12\0"]);
+        let purges = vec![(volume(), [7; 20], PurgeProgress::Pruned)];
+        assert_answer_bytes::<PurgesRequest>(purges, &[b"\x01\x04cell", &[7; 20], &[1]]);
+        let policy = RetentionPolicy {
+            keep_within: 2,
+            keep_daily: 3,
+            keep_monthly: 4,
         };
-        (peer, limit_silence(limit, exchange).await.ok().flatten())
-    };
-    let asks = futures::stream::iter(members).map(ask);
-    asks.buffer_unordered(CONCURRENCY).collect().await
+        let cut = CutRequest {
+            volume: volume(),
+            policy,
+            ref_patterns: vec!["r".to_owned()],
+            point_ms: 5,
+            now_ms: 6,
+        };
+        assert_request_bytes(&cut, &[b"\x12\x01\x04cell\x02\x03\x04\x01\x01r\x05\x06"]);
+        assert_answer_bytes::<CutRequest>(true, &[&[1]]);
+        assert_request_bytes(&StoresRequest(volume()), &[b"\x12\x02\x04cell"]);
+        assert_answer_bytes::<StoresRequest>(false, &[&[0]]);
+    }
 }

@@ -3,61 +3,57 @@
 //!
 //! Release 0.1.0 resets the stream, which counts as no answer. Threads: the runtime.
 
-use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
 
 use super::RetentionService;
-use super::inquiry::ask_members;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::{clock, timeouts};
-use crate::control::failure::CommandError;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::model::lifetime::VersionVector;
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable};
 use crate::services::blocking::Blocking;
-use crate::services::request_wire;
 
-/// The request kind of a [`TimeInquiry`].
-pub(crate) const KIND_TIME: u8 = 31;
-
+/// Asks for the member's clock, in milliseconds.
 #[derive(Debug, Serialize, Deserialize)]
-enum TimeInquiry {
-    /// The answer is the member's clock in milliseconds.
-    Clock,
-    /// The answer is a version vector, or `None` if the member lacks the volume or does not cut it.
-    ExpiredCommits(VolumeName),
+struct ClockRequest;
+
+impl PeerRequest for ClockRequest {
+    type Answer = u64;
+    const KIND: RequestKind = RequestKind::Clock;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
 }
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<RetentionService>,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let exchange = async {
-        let answer = match request_wire::read_body(len, &mut request).await? {
-            TimeInquiry::Clock => postcard::to_stdvec(&clock::now_ms()),
-            TimeInquiry::ExpiredCommits(name) => {
-                let expired = service.blocking(move |service| {
-                    let both = service
-                        .volumes
-                        .get(&name)
-                        .zip(service.inventory.stored_history_rule(&name));
-                    both.map(|(volume, rule)| volume.expired_commits(&rule, clock::now_ms()))
-                        .transpose()
-                        .map_err(CommandError::failed)
-                });
-                postcard::to_stdvec(&expired.await.map_err(io::Error::other)?)
-            }
+/// Asks for the expired commits of a volume. `None` says that the member lacks it or does not cut it.
+#[derive(Debug, Serialize, Deserialize)]
+struct ExpiredRequest(VolumeName);
+
+impl PeerRequest for ExpiredRequest {
+    type Answer = Option<VersionVector>;
+    const KIND: RequestKind = RequestKind::ExpiredCommits;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::HISTORY_INQUIRY;
+    const ANSWER_BYTES_MAX: usize = 4 << 20;
+}
+
+pub(super) fn serve_requests(service: &Arc<RetentionService>, table: &mut RequestTable) {
+    table.serve(service, |_, _, ClockRequest| async {
+        CommandResult::Ok(clock::now_ms())
+    });
+    table.serve(service, |service, _, ExpiredRequest(name)| async move {
+        let find = move |it: &Arc<RetentionService>| {
+            let both = it
+                .volumes
+                .get(&name)
+                .zip(it.inventory.stored_history_rule(&name));
+            let expired = both.map(|(volume, rule)| volume.expired_commits(&rule, clock::now_ms()));
+            expired.transpose().map_err(CommandError::failed)
         };
-        reply.write_all(&answer.map_err(io::Error::other)?).await
-    };
-    limit_silence(timeouts::HISTORY_INQUIRY, exchange).await??;
-    reply.finish();
-    Ok(())
+        service.blocking(find).await
+    });
 }
 
 /// Returns the clock of each member that answers, minus this node's clock, in milliseconds.
@@ -65,8 +61,7 @@ pub(crate) async fn read_clock(
     service: &RetentionService,
     members: Vec<NodeId>,
 ) -> Vec<(NodeId, i64)> {
-    let request = (KIND_TIME, &TimeInquiry::Clock);
-    let answers = ask_members::<u64>(service, members, request, timeouts::INQUIRY).await;
+    let answers = service.members.call_each(members, &ClockRequest).await;
     let now_ms = clock::now_ms();
     let skew = |ms: u64| i64::try_from(i128::from(ms) - i128::from(now_ms)).ok();
     let answers = answers.into_iter();
@@ -78,10 +73,29 @@ pub(crate) async fn ask_for_expired_commits(
     service: &RetentionService,
     volume: &VolumeName,
 ) -> Vec<(NodeId, VersionVector)> {
-    let request = (KIND_TIME, &TimeInquiry::ExpiredCommits(volume.clone()));
-    let members = service.members.connected();
-    let answers =
-        ask_members::<Option<VersionVector>>(service, members, request, timeouts::HISTORY_INQUIRY);
-    let answers = answers.await.into_iter();
+    let (members, request) = (service.members.connected(), ExpiredRequest(volume.clone()));
+    let answers = service
+        .members
+        .call_each(members, &request)
+        .await
+        .into_iter();
     (answers.filter_map(|(peer, answer)| Some((peer, answer??)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        assert_request_bytes(&ClockRequest, &[b"\x1f\0"]);
+        assert_answer_bytes::<ClockRequest>(300, &[b"\xac\x02"]);
+        assert_request_bytes(
+            &ExpiredRequest("cell".parse().unwrap()),
+            &[b"\x1f\x01\x04cell"],
+        );
+        assert_answer_bytes::<ExpiredRequest>(Some([(BranchId(5), 6)].into()), &[&[1, 1, 5, 6]]);
+    }
 }

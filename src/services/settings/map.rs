@@ -9,7 +9,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::format;
 use crate::base::id::NodeId;
 use crate::network::peers::{NodeKey, verify};
+use crate::network::replicated_set::ReplicatedSet;
 
 /// Longest key.
 pub const KEY_BYTES_MAX: usize = 512;
@@ -218,19 +219,6 @@ impl CellSettings {
         refused
     }
 
-    /// Lists the entries compactly, for [`Self::missing_from`] on another node.
-    #[must_use]
-    pub fn ids(&self) -> Vec<SettingId> {
-        self.entries.values().map(|entry| entry.id()).collect()
-    }
-
-    /// Returns the entries that another node lacks.
-    #[must_use]
-    pub fn missing_from(&self, ids: &HashSet<SettingId>) -> Vec<SettingEntry> {
-        let missing = self.entries("").filter(|entry| !ids.contains(&entry.id()));
-        missing.cloned().collect()
-    }
-
     /// Encodes the map for storage.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -274,5 +262,18 @@ impl CellSettings {
             self.bytes -= old.size();
             self.digest ^= u128::from_le_bytes(old.id());
         }
+    }
+}
+
+impl ReplicatedSet for CellSettings {
+    type Id = SettingId;
+    type Item = SettingEntry;
+
+    fn items(&self) -> impl Iterator<Item = (SettingId, &SettingEntry)> {
+        self.entries.values().map(|entry| (entry.id(), &**entry))
+    }
+
+    fn gossiped_digest(&self) -> String {
+        format!("{:032x}", self.digest)
     }
 }

@@ -3,27 +3,41 @@
 //! These checks only give clear errors. The other members enforce the restriction: they accept no
 //! head, setting or membership statement that a read-only member signs.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::VolumeService;
-use crate::base::id::{BranchId, NodeId, VolumeName};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{PeerNetwork, RecvStream, SendStream, limit_silence};
+use crate::network::peers::limit_silence;
+use crate::network::request::{
+    LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestError, RequestKind, RequestTable,
+};
 use crate::services::blocking::Blocking;
-use crate::services::settings::{read_body, read_frame, write_frame};
 use crate::volume::Volume;
 
-/// The kind byte of the request to publish a volume.
-pub(crate) const KIND_PUBLISH: u8 = 10;
 /// The number of members that are asked in turn.
 const PUBLISHERS_MAX: usize = 3;
 /// Pause before asking again. A member makes at most one checkpoint commit in 200 ms.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(200);
+
+/// Asks a member to publish a volume, with the same effect as a clone. The answer has the member's heads.
+#[derive(Debug, Serialize, Deserialize)]
+struct PublishRequest(VolumeName);
+
+impl PeerRequest for PublishRequest {
+    type Answer = Vec<Dot>;
+    const KIND: RequestKind = RequestKind::Publish;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::CONFIRMATION;
+    const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
+    const SERVED_MAX: usize = 8;
+}
 
 impl VolumeService {
     /// Points the default branch at the view, for a git client. A read-only member gets the commit
@@ -49,11 +63,8 @@ impl VolumeService {
             if attempt > 0 {
                 sleep(PUBLISH_PAUSE).await;
             }
-            let asked = limit_silence(
-                timeouts::CONFIRMATION,
-                request_publish(peers, *writer, volume),
-            )
-            .await;
+            let asked = self.await_published(*writer, volume);
+            let asked = limit_silence(PublishRequest::TIMEOUT, asked).await;
             tracing::debug!(?writer, ?asked, "asked for a commit for git clients");
             if publish().await? {
                 break;
@@ -61,45 +72,44 @@ impl VolumeService {
         }
         Ok(())
     }
-}
 
-/// Asks `writer` to publish the volume, and waits until the local view has the writer's heads.
-async fn request_publish(peers: &PeerNetwork, writer: NodeId, volume: &Volume) -> io::Result<()> {
-    let (mut send, mut receive) = peers.request(writer).await.map_err(io::Error::other)?;
-    write_frame(&mut send, &(KIND_PUBLISH, volume.name())).await?;
-    send.finish();
-    let heads: Vec<(BranchId, u64)> = read_frame(&mut receive).await?;
-    loop {
-        let seen = volume.view().seen();
-        let is_seen =
-            |(branch, seq): &(BranchId, u64)| seen.iter().any(|(b, s)| b == branch && s >= seq);
-        if heads.iter().all(is_seen) {
-            return Ok(());
+    /// Asks `writer` to publish the volume, and waits until the local view has the writer's heads.
+    async fn await_published(&self, writer: NodeId, volume: &Volume) -> Result<(), RequestError> {
+        let request = PublishRequest(volume.name().clone());
+        let heads = self.members.call(writer, &request).await?;
+        while !volume.view().contains(&heads) {
+            sleep(Duration::from_millis(10)).await;
         }
-        sleep(Duration::from_millis(10)).await;
+        Ok(())
+    }
+
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, _, PublishRequest(name)| async move {
+            let volume = this
+                .get(&name)
+                .ok_or_else(|| CommandError::failed("no such volume"))?;
+            let publish = move || volume.publish_main().map(|_| volume.view().head_dots());
+            this.blocking(|_| publish().map_err(CommandError::failed))
+                .await
+        });
     }
 }
 
-/// Serves the other end of [`request_publish`]. The effect equals that of a clone from this node.
-pub(crate) async fn serve_publish(
-    service: Arc<VolumeService>,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let body = read_body(&mut request, len.saturating_sub(1).min(256));
-    let name: VolumeName = limit_silence(timeouts::CONFIRMATION, body).await??;
-    let volume = service.get(&name);
-    let volume = volume.ok_or_else(|| io::Error::other("no such volume"))?;
-    let publish = move || volume.publish_main().map(|_| volume.view());
-    let view = tokio::task::spawn_blocking(publish).await?;
-    let view = view.map_err(io::Error::other)?;
-    let heads = view.heads.iter().map(|h| (h.stamp.branch, h.stamp.seq));
-    limit_silence(
-        timeouts::CONFIRMATION,
-        write_frame(&mut reply, &heads.collect::<Vec<_>>()),
-    )
-    .await??;
-    reply.finish();
-    Ok(())
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::BranchId;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        assert_request_bytes(&PublishRequest("cell".parse().unwrap()), &[b"\x0a\x04cell"]);
+        assert_answer_bytes::<PublishRequest>(
+            vec![Dot {
+                branch: BranchId(5),
+                seq: 6,
+            }],
+            &[b"\x03\0\0\0\x01\x05\x06"],
+        );
+    }
 }

@@ -16,9 +16,7 @@ use crate::base::sync::{lock, read_lock};
 use crate::network::peers::RecvStream;
 use crate::network::transfer::TransferContext;
 use crate::network::transfer::scheduler::ChunkFailure;
-use crate::network::transfer::scheduler::wire::{
-    ABSENT, BUSY, DeltaHeader, GIVEN, PACKED, SPLICED,
-};
+use crate::network::transfer::wire::{ABSENT, BUSY, DeltaHeader, GIVEN, PACKED, SPLICED};
 use crate::storage::chunk::ChunkRef;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);

@@ -135,7 +135,7 @@ impl ChunkSet {
     }
 
     /// Returns a 64-bit word of the bitmap, or zero past the end.
-    pub(super) fn word(&self, at: usize) -> u64 {
+    pub fn word(&self, at: usize) -> u64 {
         self.words.get(at).copied().unwrap_or(0)
     }
 

@@ -3,8 +3,11 @@
 use testkit::{SeededRng, noise};
 
 use super::*;
+use crate::network::frame;
+use crate::network::request::encode_request;
+use crate::network::test_kit::TestMember;
 use crate::network::transfer::scheduler::RequestClass;
-use crate::network::transfer::scheduler::wire::{AvailabilityQuery, ChunkRequest};
+use crate::network::transfer::wire::AvailabilityQuery;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn download_resumes_after_either_side_is_killed() {
@@ -208,31 +211,37 @@ async fn chunk_under_way_is_not_stored_after_a_discard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_requests_are_ignored() {
-    let a = TransferTestNode::found("a").await;
-    let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
-    a.wait_connected(&b).await;
+    let (node, mut table) = (TransferTestNode::found("a").await, RequestTable::default());
+    node.transfers.serve_requests(&mut table);
+    let a = TestMember::found(table).await;
+    let b = a.admit(RequestTable::default()).await;
     let other: VolumeName = "other".parse().unwrap();
     let held = AvailabilityQuery {
         volume: other.clone(),
         heads: vec![[7; 20]; 3],
     };
-    let piece = ChunkRequest::new(other, RequestClass::Urgent, ChunkId([5; 32]));
+    let piece = ChunkRequest::new(other, RequestClass::Urgent, ChunkId([5; 32]), &[]);
     let long = u32::MAX.to_le_bytes().to_vec();
     for (bytes, answer) in [
+        (encode_request(&held).unwrap(), Some(vec![0; 3])),
+        (encode_request(&piece).unwrap(), Some(vec![0])),
         (
-            TransferRequest::Availability(held).encode(),
-            Some(vec![0; 3]),
+            encode_request(&ChunkRestRequest(piece, 1)).unwrap(),
+            Some(vec![0]),
         ),
-        (TransferRequest::Chunk(piece).encode(), Some(vec![0])),
         (b"\x05\0\0\0\x03xxxx".to_vec(), None),
         (b"\0\0\0\0\x04".to_vec(), None),
         (b"\x09\0\0\0\x04".to_vec(), None),
         ([long, vec![4; 100]].concat(), None),
     ] {
-        let (mut to, mut from) = b.peers.request(a.id()).await.unwrap();
+        let (mut to, mut from) = b.peers.open_stream(a.id()).await.unwrap();
         to.write_all(&bytes).await.unwrap();
         to.finish();
-        assert_eq!(from.read_all(100).await.ok(), answer, "{bytes:?}");
+        assert_eq!(
+            frame::read_rest(&mut from, 100).await.ok(),
+            answer,
+            "{bytes:?}"
+        );
     }
 }
 
@@ -278,4 +287,21 @@ async fn wrong_beginning_of_a_chunk_is_not_held_against_the_peer() {
         a.transfers.status().bytes_done < file.len,
         "text is compressed"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_coordinator_goes_on_with_the_wanted_files() {
+    let mut a = TransferTestNode::found("a").await;
+    let bytes = noise(9, 1 << 20);
+    let file = chunked_file_of(a.dir.path(), &bytes);
+    a.keep(a.add_manifest(&file)).await;
+    until("a download", || a.transfers.status().files == 1).await;
+    // An abort drops the coordinator just as a panic does.
+    a.running.abort();
+    assert!((&mut a.running).await.is_err());
+    a.running = tokio::spawn(a.transfers.clone().run(a.peers.clone(), a.stop.clone()));
+    let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
+    b.add_chunks(&bytes, &file, |_| true);
+    b.add_manifest(&file);
+    until("all of it", || a.container(&file).is_some()).await;
 }

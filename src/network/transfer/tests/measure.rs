@@ -52,13 +52,11 @@ async fn a_large_file_over_loopback() {
     eprintln!("tcp     {:7.0} MB/s, synced", rate(began.elapsed()));
     // Baseline: a single QUIC stream, without disk access or hashing.
     let began = Instant::now();
-    let (mut to, mut from) = b.peers.request(a.id()).await.unwrap();
-    to.write_all(b"\x01\0\0\0\xff").await.unwrap();
-    to.finish();
+    let mut streams = b.peers.open(a.id(), &EndlessRequest).await.unwrap();
     let mut step = vec![0; 256 << 10];
     let mut came = 0;
     while came < len {
-        came += from.read(&mut step).await.unwrap();
+        came += streams.from.read(&mut step).await.unwrap();
     }
     eprintln!(
         "stream  {:7.0} MB/s, memory to memory",

@@ -1,13 +1,12 @@
 //! Carries claims between members.
 //!
-//! A node gossips the end of its claim log, and a member that sees a new end asks for the rest. A
-//! release without layouts has no log, so it is asked about each file instead.
+//! The claims of a node are a feed. A release without layouts has no such feed,
+//! so it is asked about each file instead.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::PlacementService;
@@ -15,50 +14,83 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::{RecvStream, SendStream, limit_silence};
+use crate::network::feed::{FeedCursor, FeedReader};
+use crate::network::request::{PeerRequest, RequestKind, RequestTable};
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::contents::ItemKind;
 use crate::services::copies::pass_trigger::CLAIMS_KEY;
+use crate::services::copies::rules::claims::ContentKey;
 use crate::services::copies::rules::claims::{
-    ClaimCursor, ClaimMap, ClaimPage, CopyClaim, KeepStance, MemberClaims,
+    ClaimMap, ClaimPage, CopyClaim, KeepStance, MemberClaims,
 };
-use crate::services::request_wire;
 use crate::services::roles::{FACTS_KEY, tags};
-use crate::services::settings::{read_frame, write_frame};
 
-/// The request kind of a `ClaimCursor` and a flag to wait for a pass that is due. The answer
-/// is an optional `ClaimPage`.
-pub(crate) const KIND_CLAIMS: u8 = 12;
 /// The pause before a failed request is repeated, and the least pause between two surveys.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 /// The pause is this many times as long as the last survey.
 const PAUSE_PER_SURVEY: u32 = 20;
-/// The requests that run at once.
-const CONCURRENCY: usize = 8;
 
-/// Serves a member's request. The caller has already read the length and the kind.
-pub(crate) async fn serve(
-    service: Arc<PlacementService>,
-    len: u32,
-    mut request: RecvStream,
-    mut reply: SendStream,
-) -> io::Result<()> {
-    let exchange = async {
-        let (cursor, waits): (ClaimCursor, bool) =
-            request_wire::read_body(len, &mut request).await?;
-        if waits {
-            service.passes.await_pass().await;
-        }
-        let page = service.blocking(move |service| {
-            Ok(lock(&service.state.own_claims)
-                .as_ref()
-                .map(|log| log.page_after(cursor)))
+/// Asks for a member's claims after a cursor. The answer is `None` while the member starts.
+#[derive(Debug, Serialize, Deserialize)]
+struct ClaimRequest {
+    cursor: FeedCursor,
+    /// Whether the member is to finish a pass that is due first.
+    waits: bool,
+}
+
+impl PeerRequest for ClaimRequest {
+    type Answer = Option<ClaimPage>;
+    const KIND: RequestKind = RequestKind::Claims;
+    const BYTES_MAX: usize = FeedCursor::BYTES_MAX + 1;
+    const TIMEOUT: Duration = timeouts::REQUEST;
+    const ANSWER_BYTES_MAX: usize = 1 << 20;
+}
+
+struct ClaimReader<'a> {
+    service: &'a Arc<PlacementService>,
+    waits: bool,
+}
+
+impl FeedReader for ClaimReader<'_> {
+    type Entry = (ContentKey, CopyClaim);
+    type Error = CommandError;
+
+    fn cursor(&self, peer: NodeId) -> FeedCursor {
+        let known = lock(&self.service.state.member_claims);
+        known
+            .get(&peer)
+            .map(MemberClaims::cursor)
+            .unwrap_or_default()
+    }
+
+    async fn request_page(&self, peer: NodeId, cursor: FeedCursor) -> CommandResult<ClaimPage> {
+        let (members, waits) = (&self.service.members, self.waits);
+        let page = members.call(peer, &ClaimRequest { cursor, waits }).await;
+        page.map_err(CommandError::failed)?
+            .ok_or_else(|| CommandError::failed("the member is starting"))
+    }
+
+    async fn store_page(
+        &self,
+        peer: NodeId,
+        cursor: FeedCursor,
+        page: ClaimPage,
+    ) -> CommandResult<bool> {
+        let store = self.service.blocking(move |service| {
+            let mut known = lock(&service.state.member_claims);
+            let claims = known.entry(peer).or_default();
+            // An outdated page would undo later changes.
+            if claims.cursor() != cursor {
+                return Ok(false);
+            }
+            claims.apply(page);
+            if claims.cursor() != cursor {
+                service.passes.request_pass();
+            }
+            Ok(true)
         });
-        write_frame(&mut reply, &page.await.map_err(io::Error::other)?).await
-    };
-    limit_silence(timeouts::REQUEST, exchange).await??;
-    reply.finish();
-    Ok(())
+        store.await
+    }
 }
 
 /// Reads the claims of members whenever they change.
@@ -80,8 +112,9 @@ pub(crate) async fn survey_old_members(service: Arc<PlacementService>) {
     while !service.passes.is_active() && changes.changed().await.is_ok() {}
     loop {
         let began = Instant::now();
-        for peer in service.connected_writers() {
-            if service.roles.predates_layouts(peer)
+        for peer in service.members.connected() {
+            if service.members.may_write(peer)
+                && service.roles.predates_layouts(peer)
                 && let Err(error) = service.survey_member(peer).await
             {
                 tracing::debug!(peer = %peer.short(), %error, "cannot survey a member's copies");
@@ -93,14 +126,18 @@ pub(crate) async fn survey_old_members(service: Arc<PlacementService>) {
 }
 
 impl PlacementService {
-    fn connected_writers(&self) -> Vec<NodeId> {
-        let connected = self
-            .members
-            .peers()
-            .map(|it| it.connected())
-            .unwrap_or_default();
-        let ids = connected.into_iter().map(|(node, _)| node);
-        ids.filter(|node| self.members.may_write(*node)).collect()
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, _, ClaimRequest { cursor, waits }| async move {
+            if waits {
+                this.passes.await_pass().await;
+            }
+            let read = move |it: &Arc<Self>| {
+                Ok(lock(&it.state.own_claims)
+                    .as_ref()
+                    .map(|log| log.page_after(cursor)))
+            };
+            this.blocking(read).await
+        });
     }
 
     /// Catches up with the connected members whose gossip shows news, or with all that have claims.
@@ -109,53 +146,20 @@ impl PlacementService {
         let Some(peers) = self.members.peers() else {
             return false;
         };
-        let mut changed = self.connected_writers();
-        {
-            let mut known = lock(&self.state.member_claims);
-            known.retain(|node, _| peers.is_member(*node));
-            changed.retain(|node| {
-                let cursor = known.get(node).map(|it| it.cursor().to_string());
-                let end = peers.state_value(*node, CLAIMS_KEY);
-                match asks_all {
-                    true => peers.state_value(*node, FACTS_KEY).is_some(),
-                    false => end.is_some() && end != cursor,
-                }
-            });
+        lock(&self.state.member_claims).retain(|node, _| peers.is_member(*node));
+        let reader = ClaimReader {
+            service: self,
+            waits: asks_all,
+        };
+        if !asks_all {
+            return reader
+                .follow(peers.values_of_connected_writers(CLAIMS_KEY))
+                .await;
         }
-        let reads = futures::stream::iter(changed).map(|peer| self.read_claims_of(peer, asks_all));
-        let results: Vec<_> = reads.buffer_unordered(CONCURRENCY).collect().await;
-        results.iter().all(Result::is_ok)
-    }
-
-    async fn read_claims_of(self: &Arc<Self>, peer: NodeId, waits: bool) -> io::Result<()> {
-        let peers = self.members.require_peers().map_err(io::Error::other)?;
-        loop {
-            let cursor = lock(&self.state.member_claims)
-                .entry(peer)
-                .or_default()
-                .cursor();
-            let exchange = async {
-                let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
-                write_frame(&mut to, &(KIND_CLAIMS, cursor, waits)).await?;
-                to.finish();
-                read_frame::<Option<ClaimPage>>(&mut from).await
-            };
-            let page = limit_silence(timeouts::REQUEST, exchange).await??;
-            let page = page.ok_or_else(|| io::Error::other("the member is starting"))?;
-            let apply = self.blocking(move |this| {
-                let mut known = lock(&this.state.member_claims);
-                let claims = known.entry(peer).or_default();
-                // Another reader has applied a page meanwhile, so this page may be older.
-                let has_more = claims.cursor() != cursor || claims.apply(page);
-                if claims.cursor() != cursor {
-                    this.passes.request_pass();
-                }
-                Ok(has_more)
-            });
-            if !apply.await.map_err(io::Error::other)? {
-                return Ok(());
-            }
-        }
+        let placing = peers.values_of_connected_writers(FACTS_KEY).into_iter();
+        reader
+            .catch_up_with_all(placing.map(|it| it.0).collect())
+            .await
     }
 
     async fn survey_member(self: &Arc<Self>, peer: NodeId) -> CommandResult<()> {
@@ -210,5 +214,35 @@ impl PlacementService {
             self.passes.request_pass();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+    use crate::services::copies::rules::claims::ClaimLog;
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let (mut log, key) = (ClaimLog::new(9), ContentKey::new(&[0; 32], &[0; 32]));
+        log.replace(
+            [(
+                key,
+                CopyClaim {
+                    is_held: true,
+                    stance: KeepStance::Keeps,
+                },
+            )]
+            .into(),
+        );
+        let (cursor, waits) = (log.end(), true);
+        assert_request_bytes(&ClaimRequest { cursor, waits }, &[b"\x0c\x09\x01\x01"]);
+        let page = log.page_after(FeedCursor::default());
+        assert_answer_bytes::<ClaimRequest>(
+            Some(page),
+            &[b"\x08\0\0\0\x01\x01\0\x01\x02\x09\x01\0"],
+        );
+        assert_answer_bytes::<ClaimRequest>(None, &[b"\x01\0\0\0\0"]);
     }
 }

@@ -16,7 +16,7 @@ use crate::base::id::{NodeId, Oid};
 use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::transfer::scheduler::DownloadPace;
+use crate::network::transfer::DownloadPace;
 use crate::network::transfer::{DownloadPurpose, DownloadStatus};
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::contents::{ItemKind, StoredItem};

@@ -14,21 +14,24 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::VolumeName;
 use crate::base::jobs;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::network::feed::FeedCursor;
 use crate::services::blocking::Blocking;
-use crate::services::objects::catalog::{CatalogCursor, CatalogEntry, ObjectFate};
-use crate::services::objects::spread::{CONCURRENCY, GOSSIP_KEY};
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::services::objects::spread::GOSSIP_KEY;
 use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
 
 /// Prefix of a gossip key for each volume with objects. A volume without commits is not announced
 /// in any other way.
 pub(crate) const VOLUME_KEY_PREFIX: &str = "objects/";
+/// The objects that are looked up at once.
+const CONCURRENCY: usize = 8;
 /// Pause before failed work is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until the node stops.
 pub(crate) async fn run(service: Arc<PlacementService>) {
-    let (mut examined, mut wanted) = (CatalogCursor::default(), Vec::new());
+    let (mut examined, mut wanted) = (FeedCursor::default(), Vec::new());
     let fetches_objects =
         || service.roles.cell_copies() == CopyNumber::All && !service.roles.is_going();
     let mut is_fetching = fetches_objects();
@@ -37,7 +40,7 @@ pub(crate) async fn run(service: Arc<PlacementService>) {
             service.objects.copy_changed_catalogs().await & share_volume_names(&service).await;
         // Without a number of copies, this task fetches the objects. With one, the placement does.
         if !std::mem::replace(&mut is_fetching, fetches_objects()) && is_fetching {
-            examined = CatalogCursor::default();
+            examined = FeedCursor::default();
         }
         while examined != service.objects.catalog.end() {
             service.passes.request_pass();
@@ -50,8 +53,8 @@ pub(crate) async fn run(service: Arc<PlacementService>) {
             };
             wanted.extend(page.entries.into_iter().filter(is_wanted));
         }
-        if let (Some(peers), Some(end)) = (service.members.peers(), examined.to_gossip())
-            && let Err(error) = peers.set_state(GOSSIP_KEY, &end)
+        if let Some(peers) = service.members.peers().filter(|_| !examined.is_at_start())
+            && let Err(error) = peers.set_state(GOSSIP_KEY, &examined.to_string())
         {
             jobs::note_error("cannot gossip the object catalog", error);
         }

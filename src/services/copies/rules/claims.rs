@@ -1,7 +1,7 @@
 //! What nodes tell each other about their copies.
 //!
-//! A node logs the changes of its claims, and members read the log from a cursor. A restart or a
-//! compaction begins a new run. A member uses the old run until it has read all of the new one.
+//! A node offers the changes of its claims as a feed, in which a restart or a compaction begins a
+//! new run. A member uses the old run until it has read all of the new one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::leading_word;
+use crate::network::feed::{FeedCursor, FeedLog, FeedPage};
 
 /// The most claims in a page, which keeps an encoded page under 1 MiB.
 const PAGE_CLAIMS_MAX: usize = 65_536;
@@ -51,32 +52,13 @@ pub struct CopyClaim {
 /// The claims of one node, without the default claims.
 pub type ClaimMap = HashMap<ContentKey, CopyClaim>;
 
-/// A position in a node's log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClaimCursor {
-    run: u64,
-    position: usize,
-}
-
-impl std::fmt::Display for ClaimCursor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:x}:{}", self.run, self.position)
-    }
-}
-
-/// A part of a node's log.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClaimPage {
-    claims: Vec<(ContentKey, CopyClaim)>,
-    next: ClaimCursor,
-    has_more: bool,
-}
+/// A part of a node's feed.
+pub type ClaimPage = FeedPage<(ContentKey, CopyClaim)>;
 
 /// The local node's claims.
 #[derive(Debug)]
 pub struct ClaimLog {
-    run: u64,
-    changes: Vec<(ContentKey, CopyClaim)>,
+    changes: FeedLog<(ContentKey, CopyClaim)>,
     current: Arc<ClaimMap>,
 }
 
@@ -85,8 +67,7 @@ impl ClaimLog {
     #[must_use]
     pub fn new(run: u64) -> Self {
         Self {
-            run,
-            changes: Vec::new(),
+            changes: FeedLog::new(run),
             current: Arc::default(),
         }
     }
@@ -100,48 +81,34 @@ impl ClaimLog {
     /// Replaces all claims, and logs the differences.
     pub fn replace(&mut self, mut claims: ClaimMap) {
         claims.retain(|_, claim| *claim != CopyClaim::default());
-        if self.changes.len() > 2 * claims.len() + 1024 {
-            *self = Self::new(self.run.wrapping_add(1));
+        if self.changes.entries().len() > 2 * claims.len() + 1024 {
+            self.changes.restart();
+            self.current = Arc::default();
         }
         let withdrawn = self.current.keys().filter(|key| !claims.contains_key(key));
-        (self.changes).extend(withdrawn.map(|key| (*key, CopyClaim::default())));
+        (self.changes).append(withdrawn.map(|key| (*key, CopyClaim::default())));
         let changed = (claims.iter()).filter(|(key, claim)| self.current.get(key) != Some(claim));
-        (self.changes).extend(changed.map(|(key, claim)| (*key, *claim)));
+        (self.changes).append(changed.map(|(key, claim)| (*key, *claim)));
         self.current = Arc::new(claims);
     }
 
     /// Returns the position after the last change.
     #[must_use]
-    pub fn end(&self) -> ClaimCursor {
-        ClaimCursor {
-            run: self.run,
-            position: self.changes.len(),
-        }
+    pub fn end(&self) -> FeedCursor {
+        self.changes.end()
     }
 
     /// Returns the changes after a cursor. A cursor of another run starts at the beginning.
     #[must_use]
-    pub fn page_after(&self, cursor: ClaimCursor) -> ClaimPage {
-        let start = match cursor.run == self.run {
-            true => cursor.position.min(self.changes.len()),
-            false => 0,
-        };
-        let position = self.changes.len().min(start + PAGE_CLAIMS_MAX);
-        ClaimPage {
-            claims: self.changes[start..position].to_vec(),
-            next: ClaimCursor {
-                run: self.run,
-                position,
-            },
-            has_more: position < self.changes.len(),
-        }
+    pub fn page_after(&self, cursor: FeedCursor) -> ClaimPage {
+        self.changes.page_after(cursor, PAGE_CLAIMS_MAX)
     }
 }
 
 /// The local copy of a member's claims.
 #[derive(Debug, Default)]
 pub struct MemberClaims {
-    cursor: ClaimCursor,
+    cursor: FeedCursor,
     complete: Option<Arc<ClaimMap>>,
     /// The part of a new run that has arrived.
     incoming: Option<ClaimMap>,
@@ -159,7 +126,7 @@ impl MemberClaims {
 
     /// Returns where to go on reading.
     #[must_use]
-    pub fn cursor(&self) -> ClaimCursor {
+    pub fn cursor(&self) -> FeedCursor {
         self.cursor
     }
 
@@ -171,14 +138,14 @@ impl MemberClaims {
 
     /// Applies the page that follows [`Self::cursor`]. Returns whether more pages follow.
     pub fn apply(&mut self, page: ClaimPage) -> bool {
-        if page.next.run != self.cursor.run {
+        if !page.next.is_in_run_of(self.cursor) {
             self.incoming = Some(ClaimMap::new());
         }
         let claims = match &mut self.incoming {
             Some(claims) => claims,
             None => Arc::make_mut(self.complete.get_or_insert_default()),
         };
-        for (key, claim) in page.claims {
+        for (key, claim) in page.entries {
             if claim == CopyClaim::default() {
                 claims.remove(&key);
             } else if claims.len() < CLAIMS_MAX {

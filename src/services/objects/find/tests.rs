@@ -124,3 +124,12 @@ fn truncated_or_corrupt_manifest_is_rejected() {
         assert!(receive_manifest(&volume, other, &bytes[..]).is_err());
     }
 }
+
+#[test]
+fn released_request_keeps_its_bytes() {
+    let (volume, id) = ("cell".parse().unwrap(), Cid::File([0; 32]));
+    let text = format!("bafkrei{}", "a".repeat(52));
+    let pieces = [b"\x05\x04cell\x3b", text.as_bytes()];
+    crate::network::request::assert_request_bytes(&FindRequest { volume, id }, &pieces);
+    assert_eq!([ABSENT, GIVEN], [0, 1]);
+}

@@ -11,7 +11,8 @@ use crate::base::limit::OBJECT_BYTES_MAX;
 use crate::base::sync::lock;
 use crate::model::record::gaps::{HistoryGaps, PurgeOrder};
 use crate::model::record::refs::RefValue;
-use crate::services::objects::catalog::{CatalogCursor, CatalogEntry, ObjectFate};
+use crate::network::feed::FeedCursor;
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::services::retention::RetentionService;
 use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
@@ -91,7 +92,7 @@ pub(crate) fn find(
             purges_by_blob.entry(blob).or_default().push(note.to);
         }
     }
-    let (mut found, mut cursor) = (Vec::new(), CatalogCursor::default());
+    let (mut found, mut cursor) = (Vec::new(), FeedCursor::default());
     let mut has_more = !purges_by_blob.is_empty();
     while has_more {
         let page = service.objects.catalog.page_after(cursor);

@@ -1,4 +1,7 @@
-//! The task driving [`ChunkScheduler`]: feeds in events and executes the outputs.
+//! The task that runs [`ChunkScheduler`]: feeds in events and executes the outputs.
+//!
+//! Invariant: only the [`StandingOrders`] outlive a panic. The next coordinator loads the wanted files
+//! again, and ignores what the tasks of its predecessor report about their files.
 
 mod stall;
 mod tick;
@@ -17,11 +20,12 @@ use super::{
     TransferKey, TransferMessage, download,
 };
 use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::network::transfer::scheduler::chunk_set::ChunkSet;
 use crate::network::transfer::scheduler::{
-    ChunkScheduler, DownloadId, FILES_MAX, READERS_MAX, ReaderId, SchedulerInput, SchedulerOutput,
-    StallReason,
+    ChunkScheduler, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId, SchedulerInput,
+    SchedulerOutput, StallReason,
 };
 
 const TICK: Duration = Duration::from_millis(50);
@@ -59,35 +63,43 @@ struct ActiveDownload {
     ahead: u64,
 }
 
-/// A blocked `fetch` call.
-struct BlockedFetch {
+/// A blocked call of `download_range`.
+struct BlockedRead {
     file: DownloadId,
     readers: BTreeSet<ReaderId>,
     fetch: RangeRequest,
 }
 
-struct TransferDriver {
-    shared: Arc<TransferContext>,
-    scheduler: ChunkScheduler,
-    started: Instant,
-    open: BTreeMap<DownloadId, ActiveDownload>,
-    files: HashMap<TransferKey, DownloadId>,
-    next: u64,
-    /// Requests waiting for a manifest to load.
-    loading: HashMap<TransferKey, Vec<RangeRequest>>,
-    queue: VecDeque<(u64, TransferKey)>,
+/// What callers have asked for, and will not ask for again.
+#[derive(Default)]
+pub(super) struct StandingOrders {
     /// Files to download completely, whether queued, loading or active, with the previous local
     /// version.
     wanted: HashMap<TransferKey, Option<Oid>>,
     /// The wanted files whose download is paced.
     paced: HashSet<TransferKey>,
+    pace: Option<DownloadPace>,
+    /// The last id of a file or a reader. Ids never repeat, so a late report names no open file.
+    last_id: u64,
+}
+
+struct TransferCoordinator<'a> {
+    orders: &'a mut StandingOrders,
+    shared: Arc<TransferContext>,
+    scheduler: ChunkScheduler,
+    started: Instant,
+    open: BTreeMap<DownloadId, ActiveDownload>,
+    files: HashMap<TransferKey, DownloadId>,
+    /// Requests waiting for a manifest to load.
+    loading: HashMap<TransferKey, Vec<RangeRequest>>,
+    queue: VecDeque<(u64, TransferKey)>,
     /// Maps the latest version of a file to the superseded versions.
     superseded: HashMap<TransferKey, Vec<Oid>>,
     /// When complete latest versions are due to become containers.
     finalize_at: BTreeMap<TransferKey, u64>,
     is_finalizing: bool,
     tasks: HashMap<(NodeId, DownloadId, u32), AbortHandle>,
-    waiting: HashMap<u64, BlockedFetch>,
+    waiting: HashMap<u64, BlockedRead>,
     readers: HashMap<ReaderId, u64>,
     connected: BTreeSet<NodeId>,
     stuck: BTreeMap<DownloadId, StallReason>,
@@ -97,23 +109,20 @@ struct TransferDriver {
 /// Runs until the node stops.
 pub(super) async fn run(
     shared: Arc<TransferContext>,
-    mut messages: mpsc::Receiver<TransferMessage>,
+    messages: &mut mpsc::Receiver<TransferMessage>,
+    orders: &mut StandingOrders,
 ) {
-    let mut seed = [0; 8];
-    if getrandom::fill(&mut seed).is_err() {
-        tracing::warn!("no randomness; chunks are chosen in a fixed order");
-    }
-    let mut driver = TransferDriver {
+    // Without randomness, chunks are only chosen in a fixed order.
+    let seed = getrandom::u64().unwrap_or_default();
+    let mut coordinator = TransferCoordinator {
         shared,
-        scheduler: ChunkScheduler::new(u64::from_le_bytes(seed)),
+        scheduler: ChunkScheduler::new(seed),
         started: Instant::now(),
         open: BTreeMap::new(),
         files: HashMap::new(),
-        next: 1,
         loading: HashMap::new(),
-        queue: VecDeque::new(),
-        wanted: HashMap::new(),
-        paced: HashSet::new(),
+        queue: orders.wanted.keys().map(|name| (0, name.clone())).collect(),
+        orders,
         superseded: HashMap::new(),
         finalize_at: BTreeMap::new(),
         is_finalizing: false,
@@ -124,6 +133,9 @@ pub(super) async fn run(
         stuck: BTreeMap::new(),
         stall: stall::StallClock::default(),
     };
+    if let Some(pace) = coordinator.orders.pace {
+        coordinator.dispatch(SchedulerInput::Pace(pace));
+    }
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_paused = false;
@@ -132,27 +144,24 @@ pub(super) async fn run(
         tokio::select! {
             biased;
             _ = tick.tick(), if !is_paused => {
-                driver.tick();
-                is_paused = driver.is_idle();
+                coordinator.tick();
+                is_paused = coordinator.is_idle();
+                jobs::note_run();
             }
-            n = messages.recv_many(&mut batch, BATCH) => {
-                if n == 0 {
-                    return;
-                }
-            }
+            _ = messages.recv_many(&mut batch, BATCH) => {}
         }
         if is_paused && !batch.is_empty() {
             // The tick learns which peers have connected during the pause.
             is_paused = false;
-            driver.tick();
+            coordinator.tick();
         }
         for m in batch {
-            driver.handle_message(m);
+            coordinator.handle_message(m);
         }
     }
 }
 
-impl Drop for TransferDriver {
+impl Drop for TransferCoordinator<'_> {
     fn drop(&mut self) {
         for task in self.tasks.values() {
             task.abort();
@@ -160,19 +169,22 @@ impl Drop for TransferDriver {
     }
 }
 
-impl TransferDriver {
+impl TransferCoordinator<'_> {
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn next_id(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+        self.orders.last_id += 1;
+        self.orders.last_id
     }
 
     fn handle_message(&mut self, m: TransferMessage) {
         match m {
-            TransferMessage::Pace(pace) => self.dispatch(SchedulerInput::Pace(pace)),
+            TransferMessage::Pace(pace) => {
+                self.orders.pace = Some(pace);
+                self.dispatch(SchedulerInput::Pace(pace));
+            }
             TransferMessage::Keep(volume, heads, purpose) => {
                 let is_paced = purpose != DownloadPurpose::NewContent;
                 for (head, previous) in heads {
@@ -186,7 +198,7 @@ impl TransferDriver {
                     self.unkeep((volume.clone(), head));
                 }
             }
-            TransferMessage::Fetch(fetch) => self.fetch(fetch),
+            TransferMessage::Range(fetch) => self.fetch(fetch),
             TransferMessage::Loaded(name, loaded) => self.on_loaded(name, loaded),
             TransferMessage::Held(peer, files, availability) => match availability {
                 Some(availability) => {
@@ -276,21 +288,18 @@ impl TransferDriver {
                 all.push((*file, o.entry.clone()));
             }
         }
-        for files in by_volume.into_values() {
-            tokio::spawn(download::query_availability(
-                self.shared.clone(),
-                peer,
-                files,
-            ));
+        for (volume, files) in by_volume {
+            let shared = self.shared.clone();
+            tokio::spawn(download::query_availability(shared, (peer, volume), files));
         }
     }
 
     /// A download that anyone wants at full speed is not paced.
     fn set_paced(&mut self, name: TransferKey, is_paced: bool) {
-        if is_paced && !self.wanted.contains_key(&name) {
-            self.paced.insert(name);
+        if is_paced && !self.orders.wanted.contains_key(&name) {
+            self.orders.paced.insert(name);
         } else if !is_paced
-            && self.paced.remove(&name)
+            && self.orders.paced.remove(&name)
             && let Some(file) = self.files.get(&name).copied()
         {
             self.dispatch(SchedulerInput::Paced(file, false));
@@ -300,10 +309,15 @@ impl TransferDriver {
     fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>, purpose: DownloadPurpose) {
         let replaced = previous.filter(|_| purpose != DownloadPurpose::OldVersion);
         // If the previous version is still downloading, use its predecessor as the delta base.
-        let before =
-            previous.and_then(|o| self.wanted.get(&(name.0.clone(), o)).copied().flatten());
+        let before = previous.and_then(|o| {
+            self.orders
+                .wanted
+                .get(&(name.0.clone(), o))
+                .copied()
+                .flatten()
+        });
         let previous = before.or(previous);
-        if self.wanted.len() >= KEEP_MAX {
+        if self.orders.wanted.len() >= KEEP_MAX {
             tracing::warn!(volume = %name.0, "the download queue is full");
             return;
         }
@@ -318,7 +332,7 @@ impl TransferDriver {
             }
             self.superseded.insert(name.clone(), olds);
         }
-        match self.wanted.entry(name) {
+        match self.orders.wanted.entry(name) {
             Entries::Occupied(mut e) if previous.is_some() => *e.get_mut() = previous,
             Entries::Occupied(_) => {}
             Entries::Vacant(e) => {
@@ -329,10 +343,10 @@ impl TransferDriver {
     }
 
     fn unkeep(&mut self, name: TransferKey) {
-        self.paced.remove(&name);
+        self.orders.paced.remove(&name);
         self.superseded.remove(&name);
         self.finalize_at.remove(&name);
-        if self.wanted.remove(&name).is_none() {
+        if self.orders.wanted.remove(&name).is_none() {
             return;
         }
         self.queue.retain(|(_, n)| *n != name);
@@ -381,20 +395,20 @@ impl TransferDriver {
         if is_loading {
             return;
         }
-        let shared = self.shared.clone();
-        let keep = self.wanted.contains_key(&name);
-        let previous = self.wanted.get(&name).copied().flatten();
-        tokio::spawn(async move {
-            let (s, n) = (shared.clone(), name.clone());
-            let work = tokio::task::spawn_blocking(move || load(&s, &n, keep, previous));
-            let loaded = work.await.ok().flatten();
-            shared.send(TransferMessage::Loaded(name, loaded)).await;
-        });
+        let keep = self.orders.wanted.contains_key(&name);
+        let previous = self.orders.wanted.get(&name).copied().flatten();
+        let key = name.clone();
+        self.shared.spawn_work(
+            move |shared| load(shared, &key, keep, previous),
+            |loaded| TransferMessage::Loaded(name, loaded.flatten()),
+        );
     }
 
     fn on_loaded(&mut self, name: TransferKey, loaded: Option<(Arc<DownloadEntry>, ChunkSet)>) {
-        let waiters = self.loading.remove(&name).unwrap_or_default();
-        let keep = self.wanted.contains_key(&name);
+        let Some(waiters) = self.loading.remove(&name) else {
+            return;
+        };
+        let keep = self.orders.wanted.contains_key(&name);
         let Some((entry, missing)) = loaded else {
             for w in waiters {
                 refuse(&w, "the file's manifest is missing");
@@ -408,8 +422,8 @@ impl TransferDriver {
             for w in waiters {
                 let _reader_may_be_gone = w.reply.try_send(Ok(()));
             }
-            self.paced.remove(&name);
-            if self.wanted.remove(&name).is_some() {
+            self.orders.paced.remove(&name);
+            if self.orders.wanted.remove(&name).is_some() {
                 self.schedule_finalize(name);
             }
             self.start_queued();
@@ -436,7 +450,7 @@ impl TransferDriver {
         self.open.insert(file, open);
         // A download can end before the next tick. The status must not be idle in the meantime.
         self.publish_status();
-        let is_paced = self.paced.contains(&name);
+        let is_paced = self.orders.paced.contains(&name);
         self.files.insert(name, file);
         self.dispatch(SchedulerInput::Open {
             file,
@@ -473,14 +487,17 @@ impl TransferDriver {
         let busy: HashSet<DownloadId> = self.waiting.values().map(|w| w.file).collect();
         let idle = self.open.iter().filter(|(f, _)| !busy.contains(f));
         let least = idle.min_by_key(|(_, o)| (o.keep, o.is_finishing));
-        let Some((file, name, keep)) = least.map(|(f, o)| (*f, o.entry.name.clone(), o.keep))
-        else {
-            return;
-        };
-        self.close(file);
-        if keep {
-            self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+        if let Some((&file, _)) = least {
+            self.postpone(file);
         }
+    }
+
+    /// Closes a file, and queues it for later if all of it is wanted.
+    fn postpone(&mut self, file: DownloadId) {
+        let kept = self.open.get(&file).filter(|o| o.keep);
+        let retry = kept.map(|o| (self.now() + RETRY_DELAY_MS, o.entry.name.clone()));
+        self.close(file);
+        self.queue.extend(retry);
     }
 
     fn close(&mut self, file: DownloadId) {
@@ -512,7 +529,7 @@ impl TransferDriver {
             return;
         };
         o.idle_since = None;
-        // Reads within the read-ahead never reach the driver, so a sequential reader reappears at
+        // Reads within the read-ahead never reach the coordinator, so a sequential reader reappears at
         // the end of the window.
         o.ahead = if (o.last_read_end..=o.ahead_to).contains(&fetch.range.start) {
             (o.ahead * 2).min(AHEAD_BYTES_MAX)
@@ -537,7 +554,7 @@ impl TransferDriver {
         for r in &readers {
             self.readers.insert(*r, number);
         }
-        let waiting = BlockedFetch {
+        let waiting = BlockedRead {
             file,
             readers: readers.iter().copied().collect(),
             fetch,
@@ -577,13 +594,11 @@ impl TransferDriver {
             return;
         }
         o.is_finishing = true;
-        let (shared, entry) = (self.shared.clone(), o.entry.clone());
-        tokio::spawn(async move {
-            let s = shared.clone();
-            let work = tokio::task::spawn_blocking(move || download::finish(&s, &entry));
-            let ok = work.await.unwrap_or(false);
-            shared.send(TransferMessage::Finished(file, ok)).await;
-        });
+        let entry = o.entry.clone();
+        self.shared.spawn_work(
+            move |shared| download::finish(shared, &entry),
+            move |is_whole| TransferMessage::Finished(file, is_whole == Some(true)),
+        );
     }
 
     fn on_finished(&mut self, file: DownloadId, ok: bool) {
@@ -594,10 +609,10 @@ impl TransferDriver {
         self.close(file);
         if ok {
             tracing::info!(volume = %name.0, head = %name.1, "large file downloaded");
-            self.wanted.remove(&name);
-            self.paced.remove(&name);
+            self.orders.wanted.remove(&name);
+            self.orders.paced.remove(&name);
             self.schedule_finalize(name);
-        } else if self.wanted.contains_key(&name) {
+        } else if self.orders.wanted.contains_key(&name) {
             self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
         }
         self.start_queued();
@@ -623,16 +638,10 @@ impl TransferDriver {
             return;
         };
         self.is_finalizing = true;
-        let shared = self.shared.clone();
-        tokio::spawn(async move {
-            let s = shared.clone();
-            let work =
-                tokio::task::spawn_blocking(move || download::finalize_version(&s, &name, &olds));
-            if let Err(e) = work.await {
-                tracing::error!(error = %e, "cannot turn a version into a container");
-            }
-            shared.send(TransferMessage::Finalized).await;
-        });
+        self.shared.spawn_work(
+            move |shared| download::finalize_version(shared, &name, &olds),
+            |_| TransferMessage::Finalized,
+        );
     }
 
     fn on_stuck(&mut self, file: DownloadId, why: StallReason) {
@@ -645,8 +654,7 @@ impl TransferDriver {
         let is_read = self.waiting.values().any(|w| w.file == file);
         // Yield the slot to queued files.
         if o.keep && !is_read && why != StallReason::NoPeer && !self.queue.is_empty() {
-            self.close(file);
-            self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
+            self.postpone(file);
             self.start_queued();
         }
     }

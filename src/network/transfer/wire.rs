@@ -1,7 +1,6 @@
 //! Wire format for transferring large-file content.
 //!
-//! A request is a single frame on a new stream: `length u32 le | kind | postcard`. The response
-//! ends with the stream.
+//! Each response ends with its stream.
 //!
 //! | kind | request | response |
 //! |---|---|---|
@@ -10,7 +9,7 @@
 //! | 33 | the same, and the bytes of the chunk that the requester has | the same, for the rest |
 //!
 //! After [`GIVEN`] the body is the chunk. After [`SPLICED`] the body is a [`DeltaHeader`] and a
-//! delta. After [`PACKED`], which only kind 33 gets, it is a length as `u32` and a zstd frame. Kind 5 is the node's lookup by content id.
+//! delta. After [`PACKED`], which only kind 33 gets, it is a length as `u32` and a zstd frame.
 //!
 //! Chunks are requested by hash, so the server needs no manifest. The hash costs 32 bytes for a
 //! chunk of at least 64 KiB. Availability is encoded by chunk index, as a bitmap or as run lengths,
@@ -22,24 +21,18 @@
 //! Invariant: untrusted input yields an error or a bounded value, never a panic or an allocation
 //! out of proportion to the input.
 
-use serde::de::DeserializeOwned;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use super::chunk_set::{ChunkAvailability, ChunkSet};
-use super::{QUERY_FILES_MAX, RequestClass};
+use super::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
+use super::scheduler::{QUERY_FILES_MAX, RequestClass};
 use crate::base::id::VolumeName;
+use crate::base::timeouts;
+use crate::network::frame;
+use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
 use crate::storage::chunk::ChunkId;
-use crate::storage::chunk::splice;
-use crate::storage::chunk::splice::BASE_CHUNKS_MAX;
-
-/// Request kind for an availability query.
-pub const KIND_AVAILABILITY: u8 = 3;
-/// Request kind for a chunk.
-pub const KIND_CHUNK: u8 = 4;
-/// Request kind for the rest of a chunk, which may be compressed. Release 0.1.0 does not know it.
-pub const KIND_CHUNK_REST: u8 = 33;
-/// Maximum request size, excluding the length prefix.
-pub const REQUEST_BYTES_MAX: usize = 4096;
+use crate::storage::chunk::splice::{self, BASE_CHUNKS_MAX};
 
 /// Response status: the chunk follows.
 pub const GIVEN: u8 = 1;
@@ -72,7 +65,16 @@ pub struct AvailabilityQuery {
     pub heads: Vec<[u8; 20]>,
 }
 
-/// Asks for a chunk.
+impl PeerRequest for AvailabilityQuery {
+    // The length of the answer depends on the chunk counts, which only the caller knows.
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Availability;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 1 + 20 * QUERY_FILES_MAX;
+    const TIMEOUT: Duration = timeouts::CONTENT_QUERY;
+    const SERVED_MAX: usize = 2;
+}
+
+/// Asks for a whole chunk, uncompressed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
     /// The chunk's volume.
@@ -82,15 +84,31 @@ pub struct ChunkRequest {
     name: [u8; 32],
     /// Delta bases held by the requester.
     bases: Vec<[u8; 32]>,
-    /// The bytes that the requester has. `None` asks for the whole chunk, uncompressed.
-    #[serde(skip)]
-    pub offset: Option<u32>,
+}
+
+impl PeerRequest for ChunkRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::Chunk;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 2 + 32 * (1 + BASE_CHUNKS_MAX);
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+}
+
+/// Asks for what follows the given number of bytes in a chunk, which may be compressed. Release 0.1.0
+/// does not know this request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ChunkRestRequest(pub ChunkRequest, pub u32);
+
+impl PeerRequest for ChunkRestRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::ChunkRest;
+    const BYTES_MAX: usize = ChunkRequest::BYTES_MAX + 5;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
 }
 
 impl ChunkRequest {
-    /// Creates a request without delta bases.
+    /// Creates a request with up to [`BASE_CHUNKS_MAX`] of the given delta bases.
     #[must_use]
-    pub fn new(volume: VolumeName, class: RequestClass, chunk: ChunkId) -> Self {
+    pub fn new(volume: VolumeName, class: RequestClass, chunk: ChunkId, bases: &[ChunkId]) -> Self {
         let class = match class {
             RequestClass::Urgent => 0,
             RequestClass::Ahead => 1,
@@ -100,20 +118,8 @@ impl ChunkRequest {
             volume,
             class,
             name: chunk.0,
-            bases: Vec::new(),
-            offset: None,
+            bases: bases.iter().take(BASE_CHUNKS_MAX).map(|id| id.0).collect(),
         }
-    }
-
-    /// Adds delta bases, up to [`BASE_CHUNKS_MAX`].
-    #[must_use]
-    pub fn with_bases(mut self, chunks: impl IntoIterator<Item = ChunkId>) -> Self {
-        self.bases = chunks
-            .into_iter()
-            .map(|p| p.0)
-            .take(BASE_CHUNKS_MAX)
-            .collect();
-        self
     }
 
     /// Returns the priority.
@@ -132,9 +138,10 @@ impl ChunkRequest {
         ChunkId(self.name)
     }
 
-    /// Returns the delta bases.
-    pub fn bases(&self) -> impl Iterator<Item = ChunkId> + use<> {
-        self.bases.clone().into_iter().map(ChunkId)
+    /// Returns the delta bases. A server ignores those beyond [`BASE_CHUNKS_MAX`].
+    pub fn bases(&self) -> Vec<ChunkId> {
+        let bases = self.bases.iter().take(BASE_CHUNKS_MAX);
+        bases.copied().map(ChunkId).collect()
     }
 }
 
@@ -180,104 +187,20 @@ impl DeltaHeader {
     }
 }
 
-/// A request of the transfer protocol.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TransferRequest {
-    /// An availability query.
-    Availability(AvailabilityQuery),
-    /// A chunk request.
-    Chunk(ChunkRequest),
-}
-
-impl TransferRequest {
-    /// Encodes the frame, including the length prefix.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let (kind, body) = match self {
-            Self::Availability(r) => (KIND_AVAILABILITY, postcard::to_stdvec(r)),
-            Self::Chunk(r) => match r.offset {
-                None => (KIND_CHUNK, postcard::to_stdvec(r)),
-                Some(offset) => (KIND_CHUNK_REST, postcard::to_stdvec(&(r, offset))),
-            },
-        };
-        // Postcard fails only on sequences of unknown length, and requests have no such field.
-        let body = body.unwrap_or_default();
-        let len = u32::try_from(body.len() + 1).unwrap_or(u32::MAX);
-        let mut out = len.to_le_bytes().to_vec();
-        out.push(kind);
-        out.extend_from_slice(&body);
-        out
-    }
-
-    /// Decodes a frame without the length prefix.
-    ///
-    /// # Errors
-    /// Fails if the request is malformed or exceeds a limit.
-    pub fn decode(bytes: &[u8]) -> Result<Self, TransferDecodeError> {
-        if bytes.len() > REQUEST_BYTES_MAX {
-            return Err(TransferDecodeError("a request: it is too long"));
-        }
-        match bytes.split_first() {
-            Some((&KIND_AVAILABILITY, body)) => {
-                let r: AvailabilityQuery = decode_exact(body)?;
-                if r.heads.len() > QUERY_FILES_MAX {
-                    return Err(TransferDecodeError("a request: it is about too many files"));
-                }
-                Ok(Self::Availability(r))
-            }
-            Some((&kind @ (KIND_CHUNK | KIND_CHUNK_REST), body)) => {
-                let r: ChunkRequest = match kind {
-                    KIND_CHUNK => decode_exact(body)?,
-                    _ => decode_exact(body).map(|(r, offset)| ChunkRequest {
-                        offset: Some(offset),
-                        ..r
-                    })?,
-                };
-                if r.bases.len() > BASE_CHUNKS_MAX {
-                    return Err(TransferDecodeError(
-                        "a request: it has too many delta bases",
-                    ));
-                }
-                Ok(Self::Chunk(r))
-            }
-            _ => Err(TransferDecodeError("a request of a known kind")),
-        }
-    }
-}
-
-fn decode_exact<T: DeserializeOwned>(body: &[u8]) -> Result<T, TransferDecodeError> {
-    match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(TransferDecodeError("the body of a request")),
-    }
-}
-
 /// Returns the maximum encoded availability size for a file with the given chunk count.
 #[must_use]
 pub fn availability_bytes_max(chunks: u32) -> usize {
     1 + (chunks as usize).div_ceil(8)
 }
 
-fn write_varint(out: &mut Vec<u8>, mut n: u32) {
-    while n >= 0x80 {
-        out.push(u8::try_from(n & 0x7f).unwrap_or(0) | 0x80);
-        n >>= 7;
-    }
-    out.push(u8::try_from(n).unwrap_or(0));
+fn write_varint(out: &mut Vec<u8>, n: u32) {
+    out.extend(frame::encode_body(&[], &n));
 }
 
 fn read_varint(bytes: &mut &[u8]) -> Result<u32, TransferDecodeError> {
-    const BAD: TransferDecodeError = TransferDecodeError("a number");
-    let mut out = 0u64;
-    for shift in [0, 7, 14, 21, 28] {
-        let (first, rest) = bytes.split_first().ok_or(BAD)?;
-        *bytes = rest;
-        out |= u64::from(first & 0x7f) << shift;
-        if first & 0x80 == 0 {
-            return u32::try_from(out).map_err(|_| BAD);
-        }
-    }
-    Err(BAD)
+    let (n, rest) = postcard::take_from_bytes(bytes).or(Err(TransferDecodeError("a number")))?;
+    *bytes = rest;
+    Ok(n)
 }
 
 /// Appends a file's encoded availability to `out`.
@@ -363,6 +286,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::network::request::{assert_request_bytes, encode_request};
 
     fn volume() -> VolumeName {
         "cell".parse().unwrap()
@@ -371,26 +295,9 @@ mod tests {
     proptest! {
         #[test]
         fn foreign_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), len in 0u32..2000) {
-            let _ = TransferRequest::decode(&bytes);
             let mut rest = bytes.as_slice();
             if let Ok(ChunkAvailability::Some(p)) = read_availability(&mut rest, len) {
                 prop_assert!(p.len() == len && p.next(0).is_some());
-            }
-        }
-
-        #[test]
-        fn damaged_requests_never_panic(at in 0usize..60, flip in any::<u8>(), cut in 0usize..60) {
-            let plain = ChunkRequest::new(volume(), RequestClass::Ahead, ChunkId([7; 32]));
-            for r in [
-                TransferRequest::Chunk(plain.clone().with_bases([ChunkId([5; 32]), ChunkId([6; 32])])),
-                TransferRequest::Chunk(plain),
-                TransferRequest::Availability(AvailabilityQuery { volume: volume(), heads: vec![[3; 20]; 2] }),
-            ] {
-                let mut bytes = r.encode().split_off(4);
-                let n = bytes.len();
-                bytes[at % n] ^= flip;
-                bytes.truncate(n - cut % n);
-                let _ = TransferRequest::decode(&bytes);
             }
         }
 
@@ -426,60 +333,58 @@ mod tests {
     }
 
     #[test]
-    fn requests_round_trip_and_are_small() {
-        let chunk = ChunkRequest::new(volume(), RequestClass::Background, ChunkId([8; 32]));
-        assert_eq!(
-            (chunk.class(), chunk.chunk()),
-            (RequestClass::Background, ChunkId([8; 32]))
+    fn released_requests_keep_their_bytes() {
+        let (volume, heads) = (volume(), vec![[7; 20]]);
+        let chunk = ChunkRequest::new(
+            volume.clone(),
+            RequestClass::Background,
+            ChunkId([8; 32]),
+            &[ChunkId([9; 32])],
         );
-        let like = |n| (0..n).map(|n| ChunkId([n; 32]));
-        let spliced = chunk.clone().with_bases(like(3));
-        assert!(spliced.bases().eq(like(3)));
-        // Excess bases are dropped.
-        let most = chunk.clone().with_bases(like(20));
-        assert_eq!(most.bases().count(), BASE_CHUNKS_MAX);
-        for r in [
-            TransferRequest::Chunk(ChunkRequest {
-                offset: Some(70_000),
-                ..chunk.clone()
-            }),
-            TransferRequest::Chunk(chunk),
-            TransferRequest::Chunk(spliced),
-            TransferRequest::Chunk(most),
-            TransferRequest::Availability(AvailabilityQuery {
-                volume: volume(),
-                heads: vec![[1; 20]; QUERY_FILES_MAX],
-            }),
-        ] {
-            let bytes = r.encode();
-            assert!(bytes.len() <= REQUEST_BYTES_MAX);
-            let (len, body) = bytes.split_at(4);
-            assert_eq!(len, u32::try_from(body.len()).unwrap().to_le_bytes());
-            assert_eq!(TransferRequest::decode(body), Ok(r));
-        }
-        // Including the stream kind and the status byte, the overhead is at most 0.1 % of the
-        // smallest chunk.
-        let chunk = ChunkRequest::new(volume(), RequestClass::Urgent, ChunkId([8; 32]));
-        assert!((TransferRequest::Chunk(chunk).encode().len() + 2) * 1000 <= 64 << 10);
+        let body = [&b"\x04cell\x02"[..], &[8; 32], &[1], &[9; 32]].concat();
+        assert_request_bytes(&chunk, &[&[4], &body]);
+        assert_request_bytes(&ChunkRestRequest(chunk, 300), &[&[33], &body, b"\xac\x02"]);
+        let query = AvailabilityQuery { volume, heads };
+        assert_request_bytes(&query, &[b"\x03\x04cell\x01", &[7; 20]]);
     }
 
     #[test]
-    fn out_of_bounds_messages_are_rejected() {
-        let held = |n| AvailabilityQuery {
-            volume: volume(),
-            heads: vec![[1; 20]; n],
-        };
-        let many = TransferRequest::Availability(held(QUERY_FILES_MAX + 1))
-            .encode()
-            .split_off(4);
-        assert!(TransferRequest::decode(&many).is_err());
-        assert!(TransferRequest::decode(&vec![KIND_AVAILABILITY; REQUEST_BYTES_MAX + 1]).is_err());
-        let mut chunk = ChunkRequest::new(volume(), RequestClass::Ahead, ChunkId([8; 32]));
-        for (base_count, is_good) in [(BASE_CHUNKS_MAX, true), (BASE_CHUNKS_MAX + 1, false)] {
-            chunk.bases = vec![[1; 32]; base_count];
-            let bytes = TransferRequest::Chunk(chunk.clone()).encode().split_off(4);
-            assert_eq!(TransferRequest::decode(&bytes).is_ok(), is_good);
+    fn released_answers_keep_their_bytes() {
+        assert_eq!([ABSENT, GIVEN, BUSY, SPLICED, PACKED], [0, 1, 2, 3, 4]);
+        assert_eq!(DeltaHeader { used: 3, len: 258 }.encode(), [3, 2, 1, 0, 0]);
+        let mut bytes = Vec::new();
+        for (len, held) in [(9, 0..0), (9, 0..9), (999, 300..302), (9, 1..3)] {
+            let mut chunks = ChunkSet::none(len);
+            for index in held {
+                chunks.insert(index);
+            }
+            write_availability(&mut bytes, &ChunkAvailability::from_set(chunks));
         }
+        assert_eq!(bytes, [0, 1, 2, 1, 0xac, 2, 2, 3, 0b110, 0]);
+    }
+
+    #[test]
+    fn longest_requests_fit_and_a_plain_one_is_small() {
+        let longest: VolumeName = "v".repeat(NAME_BYTES_MAX - 1).parse().unwrap();
+        let (class, id) = (RequestClass::Ahead, ChunkId([8; 32]));
+        let most = ChunkRequest::new(longest.clone(), class, id, &[id; 20]);
+        assert_eq!((most.class(), most.chunk()), (class, id));
+        assert_eq!(most.bases(), [id; BASE_CHUNKS_MAX]);
+        assert!(encode_request(&most).is_ok());
+        assert!(encode_request(&ChunkRestRequest(most, u32::MAX)).is_ok());
+        for (files, fits) in [(QUERY_FILES_MAX, true), (QUERY_FILES_MAX + 1, false)] {
+            let (volume, heads) = (longest.clone(), vec![[1; 20]; files]);
+            let query = AvailabilityQuery { volume, heads };
+            assert_eq!(encode_request(&query).is_ok(), fits);
+        }
+        // Including the stream kind and the status byte, the overhead is at most 0.1 % of the
+        // smallest chunk.
+        let plain = encode_request(&ChunkRequest::new(volume(), class, id, &[])).unwrap();
+        assert!((plain.len() + 2) * 1000 <= 64 << 10);
+    }
+
+    #[test]
+    fn out_of_bounds_answers_are_rejected() {
         let head = |used, len: u32| DeltaHeader { used, len }.encode();
         assert!(DeltaHeader::decode(head(0b11, 50), 2, 100).is_ok());
         assert!(DeltaHeader::decode(head(0b100, 50), 2, 100).is_err());

@@ -6,15 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::{
-    FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, RETRY_DELAY_MS, TransferDriver, describe_stall,
-    refuse,
+    FLUSH_AFTER, FLUSH_BYTES, IDLE_TIMEOUT_MS, TransferCoordinator, describe_stall, refuse,
 };
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::network::transfer::scheduler::{DownloadId, SchedulerInput};
 use crate::network::transfer::{DownloadStatus, FileDownloadStatus, TransferMessage};
 
-impl TransferDriver {
+impl TransferCoordinator<'_> {
     pub(super) fn tick(&mut self) {
         let Some(peers) = self.shared.peers.get().cloned() else {
             return;
@@ -118,13 +117,11 @@ impl TransferDriver {
             }
         }
         for volume in due {
-            let shared = self.shared.clone();
-            tokio::spawn(async move {
-                let (s, v) = (shared.clone(), volume.clone());
-                let work = tokio::task::spawn_blocking(move || s.flush(&v));
-                let ok = work.await.unwrap_or(false);
-                shared.send(TransferMessage::Flushed(volume, ok)).await;
-            });
+            let name = volume.clone();
+            self.shared.spawn_work(
+                move |shared| shared.flush(&name),
+                |ok| TransferMessage::Flushed(volume, ok == Some(true)),
+            );
         }
     }
 
@@ -137,14 +134,8 @@ impl TransferDriver {
         }
         // A failed flush may lose chunks. Reload the volume's files to find the missing chunks.
         let of = self.open.iter().filter(|(_, o)| o.entry.name.0 == *volume);
-        let of: Vec<_> = of
-            .map(|(f, o)| (*f, o.entry.name.clone(), o.keep))
-            .collect();
-        for (file, name, keep) in of {
-            self.close(file);
-            if keep {
-                self.queue.push_back((self.now() + RETRY_DELAY_MS, name));
-            }
+        for file in of.map(|(file, _)| *file).collect::<Vec<_>>() {
+            self.postpone(file);
         }
     }
 
@@ -153,7 +144,7 @@ impl TransferDriver {
         let starting = self
             .loading
             .keys()
-            .filter(|it| self.wanted.contains_key(it));
+            .filter(|it| self.orders.wanted.contains_key(it));
         let mut s = DownloadStatus {
             files: self.open.len() as u64,
             waiting: (self.queue.len() + starting.count()) as u64,
@@ -186,7 +177,7 @@ impl TransferDriver {
             }
         }
         let stall = self.stall.observe(causes.into_iter(), now);
-        let stall = stall.filter(|_| !self.wanted.is_empty());
+        let stall = stall.filter(|_| !self.orders.wanted.is_empty());
         s.stall = stall.map(|(time, why)| (time, describe_stall(Some(why))));
         for p in self.scheduler.peer_stats(now) {
             if p.in_flight > 0 {
