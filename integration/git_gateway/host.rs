@@ -9,8 +9,11 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use cellfs::base::access::{AccessGrant, AccessRights};
-use cellfs::base::id::VolumeName;
-use cellfs::interfaces::git::{GitGateway, GitHost, GitRefusal, RequestedRefUpdate};
+use cellfs::base::id::{Oid, VolumeName};
+use cellfs::interfaces::git::{
+    FetchReport, FetchVerdict, GitGateway, GitHost, GitRefusal, GitResult, PushAdmission,
+    PushAdvertisement, RequestedRefUpdate, UploadPackRequest,
+};
 use cellfs::interfaces::http;
 use cellfs::interfaces::http::{HttpSite, NodeEndpoints};
 use cellfs::interfaces::lfs::LfsGateway;
@@ -100,6 +103,20 @@ impl GitHost for FakeGatewayHost {
     async fn publish_main(&self, _: &VolumeName) -> Result<(), GitRefusal> {
         self.publishes.fetch_add(1, Ordering::SeqCst);
         Ok(())
+    }
+
+    async fn screen_fetch(&self, _: &VolumeName, _: UploadPackRequest) -> GitResult<FetchVerdict> {
+        Ok(FetchVerdict::default())
+    }
+
+    async fn advertise_for_push(&self, _: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
+        Ok(None)
+    }
+
+    async fn note_fetch(&self, _: &VolumeName, _: FetchReport) {}
+
+    async fn begin_push(&self, _: &VolumeName, _: Vec<Oid>) -> GitResult<PushAdmission> {
+        Ok(PushAdmission::default())
     }
 
     async fn precheck_push(

@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs::base::access::AccessGrant;
+use cellfs::base::content::ContentReader;
 use cellfs::base::id::VolumeName;
 use cellfs::interfaces::git::GitHost;
-use cellfs::interfaces::http::ContentReader;
-use cellfs::interfaces::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
+use cellfs::interfaces::lfs::{LfsHost, LfsPresence, LfsRefusal};
+use cellfs::storage::chunk::Sha256;
 use tempfile::TempPath;
 
 use crate::git_gateway::host::{FakeGatewayHost, TestServer};
@@ -32,7 +33,7 @@ impl ContentReader for PlainFileSource {
     }
 }
 
-fn path(host: &FakeGatewayHost, volume: &VolumeName, id: LfsId) -> PathBuf {
+fn path(host: &FakeGatewayHost, volume: &VolumeName, id: Sha256) -> PathBuf {
     dir(host, volume).join("objects").join(id.to_string())
 }
 
@@ -57,21 +58,29 @@ impl LfsHost for FakeGatewayHost {
     async fn presence(
         &self,
         volume: &VolumeName,
-        ids: Vec<LfsId>,
+        ids: Vec<Sha256>,
         _proven: bool,
     ) -> Result<Vec<LfsPresence>, LfsRefusal> {
         self.dir(volume, false).await?;
-        let of = |id: &LfsId| {
+        let of = |id: &Sha256| {
             let meta = std::fs::metadata(path(self, volume, *id));
             meta.map_or(LfsPresence::Absent, |m| LfsPresence::Complete(m.len()))
         };
         Ok(ids.iter().map(of).collect())
     }
 
+    async fn downloadable(
+        &self,
+        volume: &VolumeName,
+        ids: Vec<Sha256>,
+    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
+        self.presence(volume, ids, false).await
+    }
+
     async fn open(
         &self,
         volume: &VolumeName,
-        id: LfsId,
+        id: Sha256,
     ) -> Result<Box<dyn ContentReader>, LfsRefusal> {
         self.dir(volume, false).await?;
         let file = File::open(path(self, volume, id)).map_err(|_| LfsRefusal::Absent(id))?;
@@ -82,7 +91,7 @@ impl LfsHost for FakeGatewayHost {
     async fn store_upload(
         &self,
         volume: &VolumeName,
-        id: LfsId,
+        id: Sha256,
         file: TempPath,
     ) -> Result<(), LfsRefusal> {
         if self.is_full.load(Ordering::SeqCst) {

@@ -1,18 +1,23 @@
 //! File operations by path, for clients without a mount.
 //!
-//! Reads use a snapshot of the committed view. A change is one commit, which mounts see like a
-//! change from another node.
+//! Reads use a snapshot of the committed view. A batch of changes is one commit, which mounts see
+//! like a change from another node.
 //!
 //! Invariant: symbolic links are never followed, so an operation stays below the path that the
 //! caller has checked. Threads: any that may block.
 
+mod change;
 mod edit;
 mod list;
 mod read;
+#[cfg(test)]
+mod tests;
 
-pub use edit::{EditOutcome, EditRequest, NewContent, PathEdit, edit};
-pub use read::{PathReader, PathVisibility};
+use serde::{Deserialize, Serialize};
 
+pub use self::change::{PathChange, PathEdit, WriteAttributes};
+pub use self::edit::{EditOutcome, EditRequest, NewContent, edit};
+pub use self::read::{PathReader, PathStatus, PathVisibility};
 use crate::base::name::SNAPSHOT_DIR_NAME;
 use crate::base::path::VolumePath;
 use crate::model::history::HistoryError;
@@ -20,7 +25,7 @@ use crate::model::record::RecordError;
 use crate::volume::error::VolumeError;
 
 /// The most entries that one request copies or deletes.
-pub const TREE_ENTRIES_MAX: usize = 100_000;
+const TREE_ENTRIES_MAX: usize = 100_000;
 
 /// The result of an operation by path.
 pub type PathResult<T> = Result<T, PathError>;
@@ -28,6 +33,20 @@ pub type PathResult<T> = Result<T, PathError>;
 /// Why an operation by path failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PathError {
+    /// The volume is sound, but its entries do not permit the operation.
+    #[error(transparent)]
+    Refused(#[from] PathRefusal),
+    /// The past cannot be read.
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    /// The volume failed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+}
+
+/// Why the entries of a volume do not permit an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum PathRefusal {
     /// Nothing is at the path.
     #[error("there is no /{0}")]
     NotFound(VolumePath),
@@ -49,18 +68,19 @@ pub enum PathError {
     /// The destination lies in the source.
     #[error("/{0} cannot be moved or copied into itself")]
     IntoItself(VolumePath),
-    /// A directory exceeds [`TREE_ENTRIES_MAX`].
+    /// A directory has too many entries to be copied or deleted at once.
     #[error("/{0} has more entries than the limit of {TREE_ENTRIES_MAX} for one request")]
     TooManyEntries(VolumePath),
     /// A condition of the request does not hold. Holds the current tag, if the path exists.
     #[error("the request's condition does not hold for /{0}")]
     ConditionFailed(VolumePath, Option<String>),
-    /// The past cannot be read.
-    #[error(transparent)]
-    History(#[from] HistoryError),
-    /// The volume failed.
-    #[error(transparent)]
-    Volume(#[from] VolumeError),
+    /// The attributes of a write are not permitted, for the given reason.
+    #[error("/{0} cannot have these attributes: {1}")]
+    InvalidAttributes(VolumePath, String),
+    /// Another change of the batch alters the same entry, a directory above it, or another name or
+    /// version of the same file.
+    #[error("/{0} depends on another change of the same batch")]
+    Overlap(VolumePath),
 }
 
 impl From<RecordError> for PathError {

@@ -1,7 +1,7 @@
 //! The HTTP API for programs that cannot mount a folder.
 //!
 //! `routes` lists the routes with their methods and parameters, and `api/openapi.json` describes
-//! them. Other requests go to a fallback gateway. The node supplies the data through [`ApiHost`].
+//! them. Other requests go to a fallback gateway. The gateway translates; the services decide.
 //!
 //! Invariants: every error is JSON with `error` and `hint`. Text from a client never enters a header.
 
@@ -10,173 +10,74 @@ mod error;
 mod events;
 mod files;
 mod hooks;
-mod leader;
 mod monitoring;
-mod objects;
+mod old_nodes;
 mod parameters;
 mod query;
+mod request;
 mod routes;
-mod store;
-mod upload;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
-use hyper::body::{Body, Incoming};
-use hyper::http::request::Parts;
+use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
-pub use self::error::{ApiError, ApiResult};
-pub use self::events::EventHost;
-pub use self::hooks::WebhookHost;
-pub use self::monitoring::MonitoringHost;
+use self::error::{ApiError, ApiResult};
 use self::query::QueryParameters;
+use self::request::ApiRequest;
 use self::routes::{ApiHandler, RouteSpec};
-pub use self::store::{
-    ContentStore, FileAddress, FileChange, LeaderStream, PathContents, ProposedWrite, ReceivedBody,
-    StoredContent, WriteReceipt,
-};
-use super::http::{
-    HttpGateway, HttpPeer, ResponseBody, build_response, drain_body, request_token, with_allow,
-};
-use crate::base::access::{AccessGrant, AccessRights};
+use super::http::{HttpGateway, HttpPeer, ResponseBody, build_response, with_allow};
+use crate::base::config::NodeOptions;
 use crate::base::metrics::{self, OperationLabel};
+use crate::services::events::EventService;
+use crate::services::files::Files;
+use crate::services::health::HealthService;
+use crate::services::mirrors::MirrorService;
+use crate::services::wiring::Services;
 
 /// Maximum length of a request's path and query together, as sent.
-pub const TARGET_BYTES_MAX: usize = 32 << 10;
+const TARGET_BYTES_MAX: usize = 32 << 10;
 
 const OPENAPI: &str = include_str!("api/openapi.json");
 
 /// A handler's result.
 type ApiResponse = ApiResult<Response<ResponseBody>>;
 
-/// The node operations needed by the API.
-pub trait ApiHost: ContentStore + EventHost + MonitoringHost + WebhookHost {
-    /// Returns what a token permits, or `None` if the token is not valid. Must not block.
-    fn authorize(&self, token: &str) -> Option<AccessGrant>;
-}
-
 /// The API gateway of a node.
-pub struct ApiGateway {
-    host: Arc<dyn ApiHost>,
+pub(crate) struct ApiGateway {
+    options: Arc<NodeOptions>,
+    files: Arc<Files>,
+    events: Arc<EventService>,
+    health: Arc<HealthService>,
+    mirrors: Arc<MirrorService>,
     /// Handles requests outside the API.
     fallback: Arc<dyn HttpGateway>,
     /// The value of the header `Cellfs-Node`.
     node_header: Option<header::HeaderValue>,
-    uploads: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
     event_streams: Arc<Semaphore>,
 }
 
-impl fmt::Debug for ApiGateway {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ApiGateway").finish_non_exhaustive()
-    }
-}
-
-/// A request whose method and parameter names suit its route.
-#[derive(Debug)]
-pub struct ApiRequest {
-    /// The method, target and headers.
-    pub head: Parts,
-    /// The unread body.
-    pub body: Incoming,
-    /// The client's connection.
-    pub peer: HttpPeer,
-    /// The part of the path that the route's template leaves open, still percent-encoded.
-    pub rest: String,
-    /// The decoded query.
-    pub query: QueryParameters,
-    /// Whether a handler has started to read the body, which tells a waiting client to send it.
-    is_body_requested: bool,
-}
-
-impl ApiRequest {
-    fn is_read(&self) -> bool {
-        self.head.method.is_safe()
-    }
-
-    /// Returns the grant of a request that another member has passed on.
-    fn forwarded_grant(&self) -> Option<&AccessGrant> {
-        self.head.extensions.get()
-    }
-
-    /// Reads the rest of the body in the background. Closing the connection under a client that is
-    /// still sending would make the client miss the response.
-    fn discard_body(self) {
-        let is_waiting = self.head.headers.contains_key(header::EXPECT) && !self.is_body_requested;
-        if !is_waiting && !self.body.is_end_stream() {
-            tokio::spawn(drain_body(self.body));
-        }
-    }
-}
-
 impl ApiGateway {
-    /// Creates a gateway that forwards unrelated requests to `fallback`.
-    #[must_use]
-    pub fn new(fallback: Arc<dyn HttpGateway>, host: Arc<dyn ApiHost>) -> Self {
-        Self {
-            node_header: host.node_id().to_string().try_into().ok(),
-            host,
+    /// Creates a gateway that passes unrelated requests to `fallback`. The volumes must be open.
+    pub(crate) fn start(fallback: Arc<dyn HttpGateway>, services: &Services) -> Arc<Self> {
+        let gateway = Arc::new(Self {
+            options: services.options.clone(),
+            files: services.files.clone(),
+            events: services.events.clone(),
+            health: services.health.clone(),
+            mirrors: services.mirrors.clone(),
             fallback,
-            uploads: Arc::new(Semaphore::new(upload::UPLOADS_MAX)),
+            node_header: services.members.id().to_string().try_into().ok(),
             downloads: Arc::new(Semaphore::new(answers::DOWNLOADS_MAX)),
             event_streams: Arc::new(Semaphore::new(events::STREAMS_MAX)),
-        }
-    }
-
-    /// Returns the grant of the request's token.
-    ///
-    /// # Errors
-    /// Fails with 401 if the token is missing or not valid.
-    pub fn authorize(&self, request: &ApiRequest) -> ApiResult<AccessGrant> {
-        if let Some(grant) = request.forwarded_grant() {
-            return Ok(grant.clone());
-        }
-        let refuse = |why| {
-            ApiError::new(
-                StatusCode::UNAUTHORIZED,
-                why,
-                "create a token with `cellfs token create NAME`, and send it in the header \
-                 `Authorization: Bearer TOKEN`",
-            )
-        };
-        let token = request_token(&request.head.headers);
-        let token = token.ok_or_else(|| refuse("the request has no token"))?;
-        let grant = self.host.authorize(&token);
-        grant.ok_or_else(|| refuse("the token is unknown, expired or revoked"))
-    }
-
-    /// Like [`Self::authorize`], and demands the right to write for a method that writes.
-    fn authorize_method(&self, request: &ApiRequest) -> ApiResult<AccessGrant> {
-        let grant = self.authorize(request)?;
-        if request.is_read() {
-            return Ok(grant);
-        }
-        if grant.rights < AccessRights::Write {
-            return Err(ApiError::forbidden(
-                "the token can only read here",
-                grant.write_hint(),
-            ));
-        }
-        // A browser adds remembered Basic credentials to a form that any web page submits.
-        let headers = &request.head.headers;
-        let credentials = headers
-            .get(header::AUTHORIZATION)
-            .map(|it| it.as_bytes().to_ascii_lowercase());
-        if headers.contains_key(header::ORIGIN)
-            && credentials.is_some_and(|it| it.starts_with(b"basic"))
-        {
-            let error = "a web page cannot write with Basic credentials";
-            return Err(ApiError::forbidden(
-                error,
-                "send `Authorization: Bearer TOKEN`",
-            ));
-        }
-        Ok(grant)
+        });
+        let handler = Arc::<Self>::downgrade(&gateway);
+        gateway.files.begin_leading(handler);
+        gateway
     }
 
     async fn dispatch(
@@ -196,8 +97,7 @@ impl ApiGateway {
         };
         let result = match route {
             Some(route) => self.run_handler(route, &mut request).await,
-            None => Err(ApiError::new(
-                StatusCode::NOT_FOUND,
+            None => Err(ApiError::not_found(
                 "there is no such route",
                 "GET /v1/openapi.json lists the routes",
             )),
@@ -209,8 +109,7 @@ impl ApiGateway {
     async fn run_handler(&self, route: &RouteSpec, request: &mut ApiRequest) -> ApiResponse {
         let head = &request.head;
         let Some(parameters) = route.parameters_of(&head.method) else {
-            let refusal = ApiError::new(
-                StatusCode::METHOD_NOT_ALLOWED,
+            let refusal = ApiError::wrong_method(
                 format!("{} does not take this method", route.template),
                 format!("use one of {}", route.allow),
             );
@@ -218,8 +117,7 @@ impl ApiGateway {
         };
         let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
         if path.len() + query.len() > TARGET_BYTES_MAX {
-            return Err(ApiError::new(
-                StatusCode::URI_TOO_LONG,
+            return Err(ApiError::name_too_long(
                 format!("the path and query exceed the limit of {TARGET_BYTES_MAX} bytes"),
                 "use shorter names",
             ));
@@ -252,14 +150,10 @@ impl HttpGateway for ApiGateway {
             Ok(self.fallback.call(request, peer).await)
         };
         let mut response = result.unwrap_or_else(ApiError::into_response);
-        // A leader's response already names the leader, and has the leader's times.
-        if let Some(node) = &self.node_header
-            && is_api
-            && !response.headers().contains_key(answers::NODE_HEADER)
-        {
-            response
-                .headers_mut()
-                .insert(answers::NODE_HEADER, node.clone());
+        if let Some(node) = self.node_header.as_ref().filter(|_| is_api) {
+            // The answer of a leader names the leader.
+            let named = response.headers_mut().entry(answers::NODE_HEADER);
+            named.or_insert_with(|| node.clone());
             let millis = started.elapsed().as_secs_f64() * 1e3;
             answers::add_timing(&mut response, "total", millis);
         }

@@ -8,6 +8,7 @@
 //! Invariants: no pack is buffered whole, each kind of request runs at most [`CHILDREN_MAX`] git
 //! processes, and a disconnect terminates the client's git processes.
 
+mod backend;
 mod body;
 mod child;
 pub mod hook;
@@ -28,15 +29,20 @@ use async_trait::async_trait;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 
+pub(crate) use self::backend::GitBackend;
 pub use self::screen::{FetchVerdict, UploadPackRequest};
 use self::slots::ProcessPool;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
 use crate::base::access::AccessGrant;
 use crate::base::id::{Oid, VolumeName};
 pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+use crate::services::volumes::git_setup;
 
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
 pub const CHILDREN_MAX: usize = 32;
+
+/// The result of an operation of the host.
+pub type GitResult<T> = Result<T, GitRefusal>;
 
 /// Why a volume is not served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,9 +51,6 @@ pub enum GitRefusal {
     /// There is no such volume.
     #[error("there is no volume {0}")]
     NotFound(VolumeName),
-    /// The request is forbidden for the given reason.
-    #[error("{0}")]
-    Refused(String),
     /// A temporary failure. The client should retry.
     #[error("{0}")]
     Busy(String),
@@ -65,61 +68,47 @@ pub struct PushAdmission {
     pub accepts_shallow: bool,
 }
 
-/// The node operations needed by the git gateway.
+/// The volumes behind the git gateway. The tests of the protocol use plain repositories.
 #[async_trait]
 pub trait GitHost: Send + Sync + 'static {
     /// Returns the permissions of `token`. Must compare in constant time or by hash.
     fn access(&self, token: &str) -> Option<AccessGrant>;
 
-    /// Returns the path of the volume's repository, as set up by [`crate::services::volumes::git_setup::create`]. With `create`,
-    /// creates a missing volume. Peers need not learn of the volume before the first push.
-    async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal>;
+    /// Returns the path of the volume's repository, as set up by [`git_setup::create`]. With
+    /// `create`, creates a missing volume. Peers need not learn of the volume before the first push.
+    async fn repo(&self, volume: &VolumeName, create: bool) -> GitResult<PathBuf>;
 
     /// Fixes the current view with a checkpoint commit and points the default branch at the view.
     /// Called before listing refs for a fetch.
-    async fn publish_main(&self, volume: &VolumeName) -> Result<(), GitRefusal>;
+    async fn publish_main(&self, volume: &VolumeName) -> GitResult<()>;
 
-    /// Checks the objects that a fetch names. By default the whole repository is exported.
+    /// Checks the objects that a fetch names.
     async fn screen_fetch(
         &self,
-        _volume: &VolumeName,
-        _fetch: UploadPackRequest,
-    ) -> Result<FetchVerdict, GitRefusal> {
-        Ok(FetchVerdict::default())
-    }
+        volume: &VolumeName,
+        fetch: UploadPackRequest,
+    ) -> GitResult<FetchVerdict>;
 
     /// Called before refs are listed for a client that pushes. `None` leaves git's list as it is.
-    async fn advertise_for_push(
-        &self,
-        _volume: &VolumeName,
-    ) -> Result<Option<PushAdvertisement>, GitRefusal> {
-        Ok(None)
-    }
+    async fn advertise_for_push(&self, volume: &VolumeName)
+    -> GitResult<Option<PushAdvertisement>>;
 
     /// Called before a client with write access receives a pack.
-    async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
+    async fn note_fetch(&self, volume: &VolumeName, fetch: FetchReport);
 
     /// Called before git receives a push. `shallow` lists the commits at which the client's own
     /// history ends.
-    async fn begin_push(
-        &self,
-        _volume: &VolumeName,
-        _shallow: Vec<Oid>,
-    ) -> Result<PushAdmission, GitRefusal> {
-        Ok(PushAdmission::default())
-    }
+    async fn begin_push(&self, volume: &VolumeName, shallow: Vec<Oid>) -> GitResult<PushAdmission>;
 
     /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
     /// objects behind. `quarantine` is their directory, unless the push brings no objects.
     async fn precheck_push(
         &self,
-        _volume: &VolumeName,
-        _grant: &AccessGrant,
-        _updates: &[RequestedRefUpdate],
-        _quarantine: Option<&Path>,
-    ) -> Result<(), String> {
-        Ok(())
-    }
+        volume: &VolumeName,
+        grant: &AccessGrant,
+        updates: &[RequestedRefUpdate],
+        quarantine: Option<&Path>,
+    ) -> Result<(), String>;
 
     /// Accepts or rejects the updates and moves the refs; git itself moves no ref. The objects are
     /// already in the repository, connected and durable (including the `objects/pack` directory).
@@ -164,7 +153,7 @@ impl GitGateway {
         let (dir, cellfs) = (std::path::absolute(dir)?, std::path::absolute(cellfs)?);
         std::fs::create_dir_all(&dir)?;
         let empty = dir.join("empty.git");
-        crate::services::volumes::git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
+        git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
         let sessions = Arc::default();
         let (hook_socket, hooks) =
             hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
@@ -173,7 +162,7 @@ impl GitGateway {
             listings: ProcessPool::new("ref listings"),
             fetches: ProcessPool::new("fetches"),
             pushes: ProcessPool::new("pushes"),
-            hook_program: crate::services::volumes::git_setup::running_program(&cellfs),
+            hook_program: git_setup::running_program(&cellfs),
             sessions,
             hook_socket,
             empty,
@@ -185,6 +174,6 @@ impl GitGateway {
 #[async_trait]
 impl HttpGateway for GitGateway {
     async fn call(&self, request: Request<Incoming>, _peer: HttpPeer) -> Response<ResponseBody> {
-        service::call(self, request).await
+        (service::serve(self, request).await).unwrap_or_else(|refusal| *refusal)
     }
 }

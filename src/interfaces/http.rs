@@ -33,11 +33,13 @@ use tokio_util::sync::CancellationToken;
 use crate::base::access::AccessGrant;
 use crate::control::failure::CommandError;
 
-pub use content::{ContentReader, QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, stream_range};
-pub use range::{RequestedRange, requested_range};
-pub use reply::{
-    HttpCredentials, ResponseBody, build_response, json, parse_credentials, request_token, stream,
-    text, unauthorized, with_allow,
+pub(super) use connection::server_builder;
+pub(super) use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
+pub(super) use range::{parse_conditions, requested_range};
+pub use reply::ResponseBody;
+pub(super) use reply::{
+    BASIC_CHALLENGE, build_response, decode_escapes, json, parse_credentials, request_token,
+    set_header, stream, text, unauthorized, with_allow,
 };
 pub use tls::{TlsError, load as load_tls};
 pub use traffic::traffic_bytes;
@@ -45,13 +47,13 @@ pub use traffic::traffic_bytes;
 /// Maximum number of HTTP connections. Excess connections are closed.
 pub const CONNECTIONS_MAX: usize = 512;
 /// Maximum number of remote HTTP connections. The remainder is reserved for loopback.
-pub const REMOTE_CONNECTIONS_MAX: usize = 384;
+const REMOTE_CONNECTIONS_MAX: usize = 384;
 /// Extra slots usable only by bulk connections from peer nodes.
 const CONNECTIONS_SPARE: usize = 16;
 /// Timeout for a request head and for a TLS handshake.
-pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest request head, in bytes.
-pub const HEAD_BYTES_MAX: usize = 64 << 10;
+const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Grace period for open requests at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
 
@@ -231,11 +233,9 @@ impl HttpConnectionSlots {
 
     fn take_for_http(&self, addr: SocketAddr) -> Option<HttpConnectionSlot> {
         let take = |s: &Arc<Semaphore>| Arc::clone(s).try_acquire_owned().ok();
-        let secure = false;
-        let other = if (HttpPeer { addr, secure }).is_local() {
-            None
-        } else {
-            Some(take(&self.remote)?)
+        let other = match addr.ip().to_canonical().is_loopback() {
+            true => None,
+            false => Some(take(&self.remote)?),
         };
         Some(HttpConnectionSlot {
             is_spare: false,
@@ -279,15 +279,8 @@ async fn route(
 
 fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
     let get = matches!(*request.method(), Method::GET | Method::HEAD);
-    (!get).then(|| {
-        with_allow(
-            text(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method not allowed: use GET\n",
-            ),
-            "GET, HEAD",
-        )
-    })
+    let why = "method not allowed: use GET\n";
+    (!get).then(|| with_allow(text(StatusCode::METHOD_NOT_ALLOWED, why), "GET, HEAD"))
 }
 
 /// Answers in JSON for the API, and in text for git and the status, as the first release did.

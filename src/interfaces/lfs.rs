@@ -5,10 +5,11 @@
 //! ([`LfsHost`]). The gateway stores locks in a file per volume, without replication.
 //!
 //! Invariants: the host receives only complete, hash-verified objects, and failed uploads leave no
-//! files. Lock changes are durable before the response. A request holds at most [`QUEUED_BUFFERS`]
+//! files. Lock changes are durable before the response. A request holds at most a few
 //! buffers or a small JSON body in memory. Transfers are limited in number and abort when the
 //! client stalls.
 
+mod backend;
 mod batch;
 mod locking;
 mod locks;
@@ -20,7 +21,6 @@ mod wire;
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,68 +30,48 @@ use hyper::{Request, Response};
 use tempfile::TempPath;
 use tokio::sync::{Mutex, Semaphore};
 
-pub use super::http::QUEUED_BUFFERS;
-use super::http::{ContentReader, HttpGateway, HttpPeer, ResponseBody, STALL_TIMEOUT};
+pub(crate) use self::backend::LfsBackend;
+use super::http::{HttpGateway, HttpPeer, ResponseBody};
 use crate::base::access::AccessGrant;
+use crate::base::content::ContentReader;
 use crate::base::id::{InvalidId, VolumeName};
+use crate::storage::chunk::Sha256;
 
 /// Maximum number of concurrent uploads. Further uploads wait.
 pub const UPLOADS_MAX: usize = 16;
 /// Maximum number of concurrent downloads. Further downloads wait.
-pub const DOWNLOADS_MAX: usize = 64;
+const DOWNLOADS_MAX: usize = 64;
 /// Maximum number of objects per batch request. git-lfs sends 100.
 pub const BATCH_OBJECTS_MAX: usize = 1_000;
 /// Maximum size of a JSON request body.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
 /// Largest object.
-pub const OBJECT_BYTES_MAX: u64 = 1 << 40;
+const OBJECT_BYTES_MAX: u64 = crate::services::files::CONTENT_BYTES_MAX;
 /// Maximum number of locks per volume.
-pub const LOCKS_MAX: usize = 10_000;
+const LOCKS_MAX: usize = 10_000;
 /// Maximum length of a locked path.
-pub const LOCK_PATH_BYTES_MAX: usize = 4096;
+const LOCK_PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of locks per response.
-pub const LOCKS_LISTED_MAX: usize = 1_000;
+const LOCKS_LISTED_MAX: usize = 1_000;
 
 /// Timeout for a free transfer slot and for reading a JSON body.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size of a transfer buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A git-lfs object id: the SHA-256 of the content.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LfsId(pub [u8; 32]);
+/// The id of the empty object, which is always available without being stored.
+const EMPTY_ID: Sha256 = Sha256([
+    0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9, 0x24,
+    0x27, 0xae, 0x41, 0xe4, 0x64, 0x9b, 0x93, 0x4c, 0xa4, 0x95, 0x99, 0x1b, 0x78, 0x52, 0xb8, 0x55,
+]);
 
-impl LfsId {
-    /// The empty object. Always available without being stored.
-    pub const EMPTY: Self = Self([
-        0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9,
-        0x24, 0x27, 0xae, 0x41, 0xe4, 0x64, 0x9b, 0x93, 0x4c, 0xa4, 0x95, 0x99, 0x1b, 0x78, 0x52,
-        0xb8, 0x55,
-    ]);
+/// Parses an object id. The error quotes only the start of a long text.
+fn parse_id(text: &str) -> Result<Sha256, InvalidId> {
+    text.chars().take(80).collect::<String>().parse()
 }
 
-impl fmt::Display for LfsId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&data_encoding::HEXLOWER.encode(&self.0))
-    }
-}
-
-impl fmt::Debug for LfsId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl FromStr for LfsId {
-    type Err = InvalidId;
-
-    fn from_str(s: &str) -> Result<Self, InvalidId> {
-        let bytes = data_encoding::HEXLOWER.decode(s.as_bytes());
-        let bytes = bytes.ok().and_then(|b| <[u8; 32]>::try_from(b).ok());
-        let bad = || InvalidId("a SHA-256", s.chars().take(80).collect());
-        bytes.map(Self).ok_or_else(bad)
-    }
-}
+/// The result of an operation of the host.
+pub type LfsResult<T> = Result<T, LfsRefusal>;
 
 /// The local availability of an object, with the length if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,18 +95,18 @@ pub enum LfsRefusal {
     NotFound(VolumeName),
     /// The object is not stored locally.
     #[error("object {0} is not on this node")]
-    Absent(LfsId),
+    Absent(Sha256),
     /// The object is stored only partially.
     #[error("not all of object {0} is on this node")]
-    Partial(LfsId),
+    Partial(Sha256),
     /// The uploaded content does not match the object id.
     #[error("the uploaded bytes are not those of object {0}")]
-    HashMismatch(LfsId),
+    HashMismatch(Sha256),
     /// The upload would bring purged content back.
     #[error(
         "object {0} was purged from this volume; clone again instead of pushing from an older clone"
     )]
-    Purged(LfsId),
+    Purged(Sha256),
     /// The disk is full.
     #[error("the disk of this node is full")]
     Full,
@@ -138,7 +118,7 @@ pub enum LfsRefusal {
     Failed(String),
 }
 
-/// The node operations needed by the git-lfs gateway.
+/// The content behind the git-lfs gateway. The tests of the protocol use plain files.
 #[async_trait]
 pub trait LfsHost: Send + Sync + 'static {
     /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
@@ -146,7 +126,7 @@ pub trait LfsHost: Send + Sync + 'static {
 
     /// Returns the gateway's private directory for a volume, on the same file system as the
     /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
-    async fn dir(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal>;
+    async fn dir(&self, volume: &VolumeName, create: bool) -> LfsResult<PathBuf>;
 
     /// Returns the availability of `ids`, in order. With `proven`, an object counts only if the
     /// SHA-256 of the whole content was verified. Uploads need the proof because the client skips
@@ -154,35 +134,24 @@ pub trait LfsHost: Send + Sync + 'static {
     async fn presence(
         &self,
         volume: &VolumeName,
-        ids: Vec<LfsId>,
+        ids: Vec<Sha256>,
         proven: bool,
-    ) -> Result<Vec<LfsPresence>, LfsRefusal>;
+    ) -> LfsResult<Vec<LfsPresence>>;
 
     /// Like [`LfsHost::presence`], for a download: an object that clones must not reveal is absent,
-    /// and an object that only other nodes know is near.
+    /// and an object that only other nodes know is fetchable.
     async fn downloadable(
         &self,
         volume: &VolumeName,
-        ids: Vec<LfsId>,
-    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
-        self.presence(volume, ids, false).await
-    }
+        ids: Vec<Sha256>,
+    ) -> LfsResult<Vec<LfsPresence>>;
 
     /// Opens an object for reading.
-    async fn open(
-        &self,
-        volume: &VolumeName,
-        id: LfsId,
-    ) -> Result<Box<dyn ContentReader>, LfsRefusal>;
+    async fn open(&self, volume: &VolumeName, id: Sha256) -> LfsResult<Box<dyn ContentReader>>;
 
     /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
     /// hash and has no writers.
-    async fn store_upload(
-        &self,
-        volume: &VolumeName,
-        id: LfsId,
-        file: TempPath,
-    ) -> Result<(), LfsRefusal>;
+    async fn store_upload(&self, volume: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()>;
 }
 
 /// The git-lfs gateway of a node.
@@ -219,7 +188,7 @@ impl LfsGateway {
 impl HttpGateway for LfsGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
         if route::is_lfs(request.uri().path()) {
-            route::call(self, request, peer).await
+            (route::serve(self, request, peer).await).unwrap_or_else(|refusal| *refusal)
         } else {
             self.fallback.call(request, peer).await
         }
@@ -233,8 +202,8 @@ mod tests {
     #[test]
     fn id_is_64_lowercase_hex_digits() {
         let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-        assert_eq!(LfsId::EMPTY.to_string(), empty);
-        assert_eq!(empty.parse::<LfsId>().ok(), Some(LfsId::EMPTY));
+        assert_eq!(EMPTY_ID.to_string(), empty);
+        assert_eq!(parse_id(empty).ok(), Some(EMPTY_ID));
         for bad in [
             "",
             "..",
@@ -245,7 +214,7 @@ mod tests {
             &format!("{}/", &empty[1..]),
             &format!("{}é", &empty[2..]),
         ] {
-            assert!(bad.parse::<LfsId>().is_err(), "{bad}");
+            assert!(parse_id(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,16 +1,18 @@
-//! Turns a request to write, create, delete, rename or copy a path into one commit.
+//! Turns a batch of writes, new directories, deletions, moves and copies into one commit.
 //!
-//! Invariant: conditions are evaluated on the volume's worker, against the view that the commit
-//! builds on. Two conditional writes to one node can therefore not both succeed.
+//! Invariants: conditions are evaluated on the volume's worker, against the view that the commit
+//! builds on, so two conditional writes to one node cannot both succeed. Every change of a batch sees
+//! that view, and nothing is committed unless all changes can be.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
-use super::{PathError, PathResult, TREE_ENTRIES_MAX, is_reserved};
+use super::change::{PathChange, PathEdit, WriteAttributes, check_independent};
+use super::{PathRefusal, PathResult, TREE_ENTRIES_MAX, is_reserved};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::base::precondition::{ConditionVerdict, RequestConditions};
 use crate::fs::acl;
 use crate::model::history::snapshot::SnapshotEntry;
 use crate::model::merge::intent;
@@ -19,6 +21,8 @@ use crate::model::merge::visible;
 use crate::model::merge::visible::VisibleEntry;
 use crate::model::record::change::{MetadataUpdate, RecordChange};
 use crate::model::record::model::{FileKind, XattrName};
+use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::volume::error::VolumeError;
 use crate::volume::inode_table::null_oid;
 use crate::volume::view::View;
 use crate::volume::{ChangeRequest, Volume};
@@ -27,6 +31,8 @@ const UMASK: u32 = 0o022;
 /// The set-user-id and set-group-id bits, which a write removes.
 const SET_IDS: u32 = 0o6000;
 const CAPABILITY_XATTR: &[u8] = b"security.capability";
+
+type Xattrs = BTreeMap<XattrName, Vec<u8>>;
 
 /// The content of a write.
 #[derive(Debug)]
@@ -37,97 +43,79 @@ pub enum NewContent {
     Large(Oid),
 }
 
-/// A change of one path. Missing parent directories are created.
-#[derive(Debug)]
-pub enum PathEdit {
-    /// Creates or replaces a file.
-    Write(NewContent),
-    /// Creates a directory, unless it exists.
-    MakeDirectory,
-    /// Deletes a file, or a directory that is empty unless `is_recursive`.
-    Delete {
-        /// Delete everything below a directory too.
-        is_recursive: bool,
-    },
-    /// Moves or copies a file or directory. A directory never replaces anything.
-    Transfer {
-        /// The new path.
-        to: VolumePath,
-        /// Whether the source stays.
-        is_copy: bool,
-        /// Whether a file may replace a file at `to`.
-        overwrites: bool,
-    },
-}
-
-/// A change with its conditions and author.
+/// The changes of one commit, with their author.
 #[derive(Debug)]
 pub struct EditRequest {
-    /// The path to change.
-    pub path: VolumePath,
-    /// The change.
-    pub edit: PathEdit,
-    /// Conditions on the entry at `path`.
-    pub conditions: RequestConditions,
+    /// The changes. Only a write uses its content.
+    pub changes: Vec<(PathChange, NewContent)>,
     /// The name of the token.
     pub author: String,
     /// The author may change only some paths, so a write must not reach a file's other names.
     pub is_confined: bool,
 }
 
-/// The result of a change.
+/// The result of a batch.
 #[derive(Debug)]
 pub struct EditOutcome {
-    /// Whether the written path did not exist before.
-    pub is_created: bool,
-    /// The view directly after the change.
+    /// For each change, whether the written path did not exist before.
+    pub created: Vec<bool>,
+    /// The view directly after the commit.
     pub view: View,
 }
 
-/// Commits a change durably.
+/// Commits a batch of changes durably.
 ///
 /// # Errors
-/// Fails without any change if a condition does not hold, an entry is in the way, or the disk fails.
-pub fn edit(volume: &std::sync::Arc<Volume>, mut request: EditRequest) -> PathResult<EditOutcome> {
-    // A large file that was just closed at the path must be committed first.
-    drop(volume.settled_view(&request.path));
-    if let PathEdit::Transfer { to, .. } = &request.edit {
-        drop(volume.settled_view(to));
+/// Fails without any change if a condition does not hold, an entry is in the way, two changes depend
+/// on each other, or the disk fails.
+pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcome> {
+    check_independent(request.changes.iter().map(|(change, _)| change))?;
+    for (change, _) in &request.changes {
+        // A large file that was just closed at the path must be committed first.
+        for path in [&change.path].into_iter().chain(change.destination()) {
+            drop(volume.settled_view(path));
+        }
     }
-    let bytes = match &mut request.edit {
-        PathEdit::Write(NewContent::Bytes(bytes)) => Some(std::mem::take(bytes)),
-        _ => None,
-    };
-    let (author, source) = (request.author.clone(), volume.clone());
-    let done = volume.apply_client_changes(author, bytes, move |view, blob, allocate| {
-        let mut planner = EditPlanner {
+    let source = volume.clone();
+    let done = volume.apply_client_changes(request.author, move |view, stage, allocate| {
+        let planner = EditPlanner {
             context: IntentContext {
                 src: source.source(view),
                 state: &view.state,
             },
+            stage,
             allocate,
             now: clock::now_ns(),
             is_confined: request.is_confined,
             is_empty_volume: view.heads.is_empty(),
             changes: Vec::new(),
+            new_directories: HashMap::new(),
+            attributes: Vec::new(),
         };
-        let (output, message) = planner.plan(&request, blob)?;
-        PathResult::Ok(ChangeRequest {
-            changes: planner.changes,
-            message,
-            output,
-        })
+        planner.plan_batch(request.changes)
     });
-    let (is_created, view) = done??;
-    Ok(EditOutcome { is_created, view })
+    let (created, view) = done??;
+    Ok(EditOutcome { created, view })
 }
 
 /// A directory, with the attributes that new entries inherit.
+#[derive(Clone)]
 struct ParentAttributes {
     dirs: Vec<FileId>,
     owner: (Option<u32>, Option<u32>),
     mode: u32,
-    xattrs: BTreeMap<XattrName, Vec<u8>>,
+    xattrs: Xattrs,
+}
+
+impl From<VisibleEntry> for ParentAttributes {
+    fn from(entry: VisibleEntry) -> Self {
+        Self {
+            dirs: entry.dirs,
+            owner: (entry.uid, entry.gid),
+            mode: entry.mode,
+            xattrs: entry.xattrs,
+        }
+    }
 }
 
 /// A name in an existing or planned directory, with the entry that has the name now.
@@ -139,48 +127,89 @@ struct EditTarget {
 
 struct EditPlanner<'a> {
     context: IntentContext<'a>,
+    stage: &'a MemoryStore,
     allocate: &'a mut dyn FnMut() -> FileId,
     now: i64,
     is_confined: bool,
     is_empty_volume: bool,
     changes: Vec<RecordChange>,
+    /// The planned directories by parent and name, which several changes can share.
+    new_directories: HashMap<(Vec<FileId>, EntryName), ParentAttributes>,
+    /// The attributes that the client has asked for.
+    attributes: Vec<RecordChange>,
 }
 
 impl EditPlanner<'_> {
-    /// Plans the changes. Returns whether a path is created, and the commit message.
+    fn plan_batch(
+        mut self,
+        batch: Vec<(PathChange, NewContent)>,
+    ) -> PathResult<ChangeRequest<Vec<bool>>> {
+        let (mut output, mut message, mut alterers) = (Vec::new(), String::new(), HashMap::new());
+        for (index, (change, content)) in batch.into_iter().enumerate() {
+            let start = self.changes.len();
+            let (is_created, summary) = self.plan(&change, content)?;
+            // Hard links and conflict copies give one file several paths.
+            let planned = self.changes[start..].iter();
+            let altering = planned.filter(|it| !matches!(it, RecordChange::Field { .. }));
+            let mut altered = altering.filter_map(RecordChange::id);
+            if altered.any(|id| *alterers.entry(id).or_insert(index) != index) {
+                return Err(PathRefusal::Overlap(change.path).into());
+            }
+            output.push(is_created);
+            message = summary;
+        }
+        if output.len() > 1 {
+            message = format!("Change {} paths", output.len());
+        }
+        // These come last, or a new entry would reset the time that was given to its directory.
+        self.changes.append(&mut self.attributes);
+        Ok(ChangeRequest {
+            changes: self.changes,
+            message,
+            output,
+        })
+    }
+
+    /// Plans one change. Returns whether a path is created, and the commit message.
     ///
     /// The message names no deleted or moved-away file, because clones may not know of that file.
-    fn plan(&mut self, request: &EditRequest, blob: Option<Oid>) -> PathResult<(bool, String)> {
-        let path = &request.path;
-        if path.is_root() && matches!(request.edit, PathEdit::MakeDirectory) {
+    fn plan(&mut self, change: &PathChange, content: NewContent) -> PathResult<(bool, String)> {
+        let path = &change.path;
+        if path.is_root() && change.edit == PathEdit::MakeDirectory(WriteAttributes::default()) {
             // Other nodes learn of a new volume through its first commit.
             if self.is_empty_volume {
                 self.touch(&[FileId::ROOT]);
             }
             return Ok((self.is_empty_volume, "Create the volume".to_owned()));
         }
-        let creates = matches!(request.edit, PathEdit::Write(_) | PathEdit::MakeDirectory);
+        let creates = matches!(change.edit, PathEdit::Write(_) | PathEdit::MakeDirectory(_));
         let target = self.locate(path, creates)?;
         let source = target.as_ref().and_then(|it| it.entry.clone());
-        check_conditions(request, source.as_ref())?;
-        let missing = || PathError::NotFound(path.clone());
+        change.check_conditions(source.clone().map(SnapshotEntry::from).as_ref())?;
+        let missing = || PathRefusal::NotFound(path.clone());
         let target = target.ok_or_else(missing)?;
-        match &request.edit {
-            PathEdit::Write(content) => {
+        match &change.edit {
+            PathEdit::Write(attributes) => {
                 let content = match content {
-                    NewContent::Large(head) => (FileKind::Large, *head),
-                    NewContent::Bytes(_) => (FileKind::File, blob.unwrap_or_else(null_oid)),
+                    NewContent::Large(head) => (FileKind::Large, head),
+                    NewContent::Bytes(bytes) => {
+                        let blob = self.stage.put(ObjectKind::Blob, bytes);
+                        (FileKind::File, blob.map_err(VolumeError::from)?)
+                    }
                 };
-                self.write(path, &target, content, 0o666)?;
+                let (id, xattrs) = self.write(path, &target, content, 0o666)?;
+                self.set_attributes(path, (&[id], &xattrs), attributes)?;
                 Ok((source.is_none(), format!("Write {}", target.name)))
             }
-            PathEdit::MakeDirectory => {
-                match &source {
-                    None => drop(self.create_directory(&target.parent, &target.name)),
-                    Some(entry) if entry.kind == FileKind::Dir => {}
-                    Some(_) => return Err(PathError::NotDirectory(path.clone())),
-                }
-                Ok((source.is_none(), "Create a directory".to_owned()))
+            PathEdit::MakeDirectory(attributes) => {
+                let is_created = source.is_none();
+                let dir = match source {
+                    None => self.create_directory(&target.parent, &target.name),
+                    Some(entry) if entry.kind == FileKind::Dir => entry.into(),
+                    Some(_) => return Err(PathRefusal::NotDirectory(path.clone()).into()),
+                };
+                self.set_attributes(path, (&dir.dirs, &dir.xattrs), attributes)?;
+                Ok((is_created, "Create a directory".to_owned()))
             }
             PathEdit::Delete { is_recursive } => {
                 self.delete(path, source.ok_or_else(missing)?, *is_recursive)?;
@@ -194,15 +223,15 @@ impl EditPlanner<'_> {
             } => {
                 let source = source.ok_or_else(missing)?;
                 if to.starts_with(path) {
-                    return Err(PathError::IntoItself(path.clone()));
+                    return Err(PathRefusal::IntoItself(path.clone()).into());
                 }
                 let destination = self.locate(to, true)?.ok_or_else(missing)?;
                 match &destination.entry {
                     Some(old) if old.kind == FileKind::Dir => {
-                        return Err(PathError::IsDirectory(to.clone()));
+                        return Err(PathRefusal::IsDirectory(to.clone()).into());
                     }
                     Some(_) if !overwrites || source.kind == FileKind::Dir => {
-                        return Err(PathError::Exists(to.clone()));
+                        return Err(PathRefusal::Exists(to.clone()).into());
                     }
                     _ if *is_copy => self.copy((path, source), (to, &destination))?,
                     _ => self.rename(&source, &destination)?,
@@ -223,7 +252,7 @@ impl EditPlanner<'_> {
     fn locate(&mut self, path: &VolumePath, creates: bool) -> PathResult<Option<EditTarget>> {
         let mut names = path.names();
         let name = names.pop().filter(|_| !is_reserved(path));
-        let name = name.ok_or_else(|| PathError::Reserved(path.clone()))?;
+        let name = name.ok_or_else(|| PathRefusal::Reserved(path.clone()))?;
         let root = visible::root_fields(self.context.src, self.context.state)?;
         let xattrs = root.xattrs.into_iter();
         let mut parent = ParentAttributes {
@@ -234,26 +263,18 @@ impl EditPlanner<'_> {
         };
         for (depth, step) in names.iter().enumerate() {
             parent = match self.lookup(&parent.dirs, step)? {
-                Some(entry) if entry.kind == FileKind::Dir => ParentAttributes {
-                    dirs: entry.dirs,
-                    owner: (entry.uid, entry.gid),
-                    mode: entry.mode,
-                    xattrs: entry.xattrs,
-                },
+                Some(entry) if entry.kind == FileKind::Dir => entry.into(),
                 _ if !creates => return Ok(None),
                 Some(entry) if entry.kind != FileKind::Gitlink => {
                     let blocker = VolumePath::from_names(&names[..=depth]);
-                    return Err(PathError::NotDirectory(blocker));
+                    return Err(PathRefusal::NotDirectory(blocker).into());
                 }
                 _ => self.create_directory(&parent, step),
             };
         }
         let entry = self.lookup(&parent.dirs, &name)?;
-        if entry
-            .as_ref()
-            .is_some_and(|it| it.kind == FileKind::Gitlink)
-        {
-            return Err(PathError::IsDirectory(path.clone()));
+        if entry.as_ref().map(|it| it.kind) == Some(FileKind::Gitlink) {
+            return Err(PathRefusal::IsDirectory(path.clone()).into());
         }
         Ok(Some(EditTarget {
             parent,
@@ -265,6 +286,22 @@ impl EditPlanner<'_> {
     fn set_fields(&mut self, id: FileId, fields: impl IntoIterator<Item = MetadataUpdate>) {
         let changes = fields.into_iter();
         (self.changes).extend(changes.map(|field| RecordChange::Field { id, field }));
+    }
+
+    /// Gives the client's attributes to the files `ids`, which have the extended attributes `old`.
+    fn set_attributes(
+        &mut self,
+        path: &VolumePath,
+        (ids, old): (&[FileId], &Xattrs),
+        attributes: &WriteAttributes,
+    ) -> PathResult<()> {
+        let invalid = |why: &str| PathRefusal::InvalidAttributes(path.clone(), why.to_owned());
+        let fields = attributes.updates(old).map_err(invalid)?;
+        for &id in ids {
+            let fields = fields.iter().cloned();
+            (self.attributes).extend(fields.map(|field| RecordChange::Field { id, field }));
+        }
+        Ok(())
     }
 
     /// Sets the modification time of a directory, so that programs that poll it see the change.
@@ -311,36 +348,41 @@ impl EditPlanner<'_> {
         parent: &ParentAttributes,
         name: &EntryName,
     ) -> ParentAttributes {
-        self.create((parent, name), (FileKind::Dir, null_oid()), 0o777)
+        let key = (parent.dirs.clone(), name.clone());
+        if let Some(planned) = self.new_directories.get(&key) {
+            return planned.clone();
+        }
+        let planned = self.create((parent, name), (FileKind::Dir, null_oid()), 0o777);
+        self.new_directories.insert(key, planned.clone());
+        planned
     }
 
-    /// Writes a file. `mode` applies to a new file.
+    /// Writes a file, and returns its id and its extended attributes. `mode` applies to a new file.
     fn write(
         &mut self,
         path: &VolumePath,
         target: &EditTarget,
         content: TypedBlob,
-        mode: u32,
-    ) -> PathResult<()> {
-        let place = (&target.parent, &target.name);
-        let Some(old) = &target.entry else {
-            self.create(place, content, mode);
-            return Ok(());
-        };
-        if old.kind == FileKind::Dir {
-            return Err(PathError::IsDirectory(path.clone()));
-        }
-        let are_files = [old.kind, content.0].map(FileKind::posix_kind) == [FileKind::File; 2];
-        let has_other_names = old.links > 0 || !old.link_records.is_empty();
-        if !are_files || self.is_confined && has_other_names {
+        mut mode: u32,
+    ) -> PathResult<(FileId, Xattrs)> {
+        if let Some(old) = &target.entry {
+            if old.kind == FileKind::Dir {
+                return Err(PathRefusal::IsDirectory(path.clone()).into());
+            }
+            let are_files = [old.kind, content.0].map(FileKind::posix_kind) == [FileKind::File; 2];
+            let has_other_names = old.links > 0 || !old.link_records.is_empty();
+            if are_files && !(self.is_confined && has_other_names) {
+                return Ok((self.overwrite(old, content)?, old.xattrs.clone()));
+            }
             self.changes.extend(intent::delete(self.context, old)?);
-            self.create(
-                place,
-                content,
-                if are_files { old.mode & 0o777 } else { mode },
-            );
-            return Ok(());
+            mode = if are_files { old.mode & 0o777 } else { mode };
         }
+        let new = self.create((&target.parent, &target.name), content, mode);
+        Ok((new.dirs[0], new.xattrs))
+    }
+
+    /// Gives new content to a file, which keeps its attributes except for privileges.
+    fn overwrite(&mut self, old: &VisibleEntry, content: TypedBlob) -> PathResult<FileId> {
         // Equal content is a new version too, so that it outranks an earlier concurrent write.
         let written = intent::write_always(self.context, old, content, (self.allocate)())?;
         let written_file = written.iter().rfind(|change| change.blob().is_some());
@@ -361,7 +403,7 @@ impl EditPlanner<'_> {
         }
         self.changes.extend(written);
         self.set_fields(id, fields);
-        Ok(())
+        Ok(id)
     }
 
     fn children(&self, dir: &VisibleEntry) -> PathResult<Vec<VisibleEntry>> {
@@ -376,10 +418,10 @@ impl EditPlanner<'_> {
             doomed.extend(self.children(entry)?);
             next += 1;
             if doomed.len() > 1 && !recurses {
-                return Err(PathError::NotEmpty(path.clone()));
+                return Err(PathRefusal::NotEmpty(path.clone()).into());
             }
             if doomed.len() > TREE_ENTRIES_MAX {
-                return Err(PathError::TooManyEntries(path.clone()));
+                return Err(PathRefusal::TooManyEntries(path.clone()).into());
             }
         }
         // Only conflict copies and hard links depend on what else the commit deletes.
@@ -417,7 +459,8 @@ impl EditPlanner<'_> {
         (to, target): (&VolumePath, &EditTarget),
     ) -> PathResult<()> {
         if source.kind != FileKind::Dir {
-            return self.write(to, target, (source.kind, source.blob), source.mode & 0o777);
+            let content = (source.kind, source.blob);
+            return (self.write(to, target, content, source.mode & 0o777)).map(drop);
         }
         let place = (&target.parent, &target.name);
         let top = self.create(place, (source.kind, source.blob), source.mode & 0o777);
@@ -426,7 +469,7 @@ impl EditPlanner<'_> {
             for entry in self.children(&dir)? {
                 count += 1;
                 if count > TREE_ENTRIES_MAX {
-                    return Err(PathError::TooManyEntries(from.clone()));
+                    return Err(PathRefusal::TooManyEntries(from.clone()).into());
                 }
                 let content = (entry.kind, entry.blob);
                 let inner = self.create((&copy, &entry.name), content, entry.mode & 0o777);
@@ -436,18 +479,5 @@ impl EditPlanner<'_> {
             }
         }
         Ok(())
-    }
-}
-
-fn check_conditions(request: &EditRequest, entry: Option<&VisibleEntry>) -> PathResult<()> {
-    let current = entry.cloned().map(SnapshotEntry::from);
-    let current = current.map(|it| (it.tag(), it.mtime.div_euclid(1_000_000_000)));
-    let compared = current.as_ref().map(|(tag, at)| (tag.as_str(), Some(*at)));
-    match request.conditions.evaluate(compared) {
-        ConditionVerdict::Proceed => Ok(()),
-        _ => Err(PathError::ConditionFailed(
-            request.path.clone(),
-            current.map(|(tag, _)| tag),
-        )),
     }
 }

@@ -1,12 +1,16 @@
 //! Looks up paths in the present or in the past, as far as the caller may see them.
 
-use super::{PathResult, is_reserved};
+use serde::{Deserialize, Serialize};
+
+use super::change::{PathChange, USER_XATTRS};
+use super::{PathRefusal, PathResult, is_reserved};
 use crate::base::listing::EntryDescription;
 use crate::base::path::VolumePath;
 use crate::fs::history_tip;
 use crate::model::history::conflicts::kind_name;
 use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use crate::model::history::{HistoryError, VolumeHistory};
+use crate::model::record::model::XattrName;
 use crate::volume::view::View;
 use crate::volume::{CloneFilter, Volume};
 
@@ -17,6 +21,21 @@ pub enum PathVisibility {
     Folder,
     /// The files that a clone has.
     Clone,
+}
+
+/// The attributes of a file or directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathStatus {
+    /// The type, size and version.
+    pub description: EntryDescription,
+    /// The permission bits.
+    pub mode: u32,
+    /// The modification time in nanoseconds since 1970.
+    pub modified_ns: i64,
+    /// The user and the group. Without one, the entry belongs to the owner of each mount.
+    pub owner: (Option<u32>, Option<u32>),
+    /// The extended attributes whose names start with `user.`, sorted by name.
+    pub xattrs: Vec<(XattrName, Vec<u8>)>,
 }
 
 /// Reads one state of a volume.
@@ -80,6 +99,42 @@ impl PathReader {
         Ok((!self.hides(path, entry.dir.is_some())?).then_some(entry))
     }
 
+    /// Like [`Self::find`], for a path that must exist.
+    ///
+    /// # Errors
+    /// Fails if the path is missing or hidden, or if the state cannot be read.
+    pub fn require(&self, path: &VolumePath) -> PathResult<SnapshotEntry> {
+        Ok((self.find(path)?).ok_or_else(|| PathRefusal::NotFound(path.clone()))?)
+    }
+
+    /// Returns the attributes of a file or directory.
+    ///
+    /// # Errors
+    /// See [`Self::require`].
+    pub fn stat(&self, path: &VolumePath) -> PathResult<PathStatus> {
+        let mut entry = self.require(path)?;
+        entry.xattrs.retain(|name, _| name.starts_with(USER_XATTRS));
+        Ok(PathStatus {
+            description: self.describe(&entry)?,
+            mode: entry.mode,
+            modified_ns: entry.mtime,
+            owner: (entry.uid, entry.gid),
+            xattrs: entry.xattrs.into_iter().collect(),
+        })
+    }
+
+    /// Judges the write of a file before its content arrives. The commit judges again.
+    ///
+    /// # Errors
+    /// Fails if a directory is at the path or a condition does not hold.
+    pub fn check_write(&self, change: &PathChange) -> PathResult<()> {
+        let entry = self.find(&change.path)?;
+        if entry.as_ref().is_some_and(|it| it.dir.is_some()) {
+            return Err(PathRefusal::IsDirectory(change.path.clone()).into());
+        }
+        Ok(change.check_conditions(entry.as_ref())?)
+    }
+
     /// Returns whether the reader may not see a file or directory at a path.
     ///
     /// # Errors
@@ -95,7 +150,7 @@ impl PathReader {
     /// Fails if the entry's content is not in the repository.
     pub fn describe(&self, entry: &SnapshotEntry) -> PathResult<EntryDescription> {
         Ok(EntryDescription {
-            kind: kind_name(entry.kind),
+            kind: kind_name(entry.kind).into(),
             size: self.snapshot.size(entry)?,
             modified: entry.mtime.div_euclid(1_000_000_000),
             etag: entry.tag(),

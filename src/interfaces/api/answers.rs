@@ -2,8 +2,6 @@
 //!
 //! Invariant: headers hold only ids, numbers and fixed text, never a name that a user has chosen.
 
-use std::fmt::Display;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -12,20 +10,19 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::error::{ApiError, ApiResult};
-use super::parameters::parse_conditions;
+use super::error::{ApiError, ApiResult, LEVEL_NOT_REACHED};
 use super::query::decode;
-use super::store::{StoredContent, WriteReceipt};
-use super::{ApiGateway, ApiRequest, ApiResponse};
+use super::request::ApiRequest;
+use super::{ApiGateway, ApiResponse};
+use crate::base::content::ContentReader;
 use crate::base::listing::ListingPage;
 use crate::base::precondition::ConditionVerdict;
 use crate::control::wire::ReplicaReport;
-use crate::interfaces::http;
 use crate::interfaces::http::{
-    ContentReader, RequestedRange, ResponseBody, build_response, requested_range, stream_range,
+    self, ResponseBody, build_response, parse_conditions, requested_range, set_header, stream_range,
 };
+use crate::services::files::{StoredContent, WriteReceipt};
 
 pub(super) const NODE_HEADER: HeaderName = HeaderName::from_static("cellfs-node");
 const TIMING_HEADER: HeaderName = HeaderName::from_static("server-timing");
@@ -47,16 +44,6 @@ pub(super) struct ContentHead<'a> {
     pub(super) media_type: &'static str,
 }
 
-pub(super) fn set_header(
-    response: &mut Response<ResponseBody>,
-    name: HeaderName,
-    value: impl Display,
-) {
-    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
-        response.headers_mut().append(name, value);
-    }
-}
-
 pub(super) fn set_version(response: &mut Response<ResponseBody>, version: Option<&str>) {
     if let Some(version) = version {
         set_header(response, VERSION_HEADER, version);
@@ -68,31 +55,16 @@ pub(super) fn set_replicas(response: &mut Response<ResponseBody>, report: &Repli
     set_header(response, REPLICAS_HEADER, replicas);
 }
 
-/// Adds a duration to the header `Server-Timing`.
+/// Adds a duration to the header `Server-Timing`, unless the header has it.
 pub(super) fn add_timing(response: &mut Response<ResponseBody>, name: &str, millis: f64) {
-    let earlier = response.headers_mut().remove(TIMING_HEADER);
-    let earlier = earlier.as_ref().and_then(|value| value.to_str().ok());
-    let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
-    set_header(
-        response,
-        TIMING_HEADER,
-        format_args!("{earlier}{name};dur={millis:.2}"),
-    );
-}
-
-/// Takes one of `limit` slots, or fails with 429.
-pub(super) fn take_slot(
-    slots: &Arc<Semaphore>,
-    limit: usize,
-    what: &str,
-) -> ApiResult<OwnedSemaphorePermit> {
-    slots.clone().try_acquire_owned().map_err(|_| {
-        ApiError::new(
-            StatusCode::TOO_MANY_REQUESTS,
-            format!("the node has reached its limit of {limit} large {what} at once"),
-            "try again in a moment, or use another node",
-        )
-    })
+    let earlier = response.headers().get(TIMING_HEADER);
+    let earlier = earlier.and_then(|value| value.to_str().ok());
+    // An old leader has timed the request itself.
+    if !earlier.is_some_and(|text| text.contains(name)) {
+        let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
+        let value = format_args!("{earlier}{name};dur={millis:.2}");
+        set_header(response, TIMING_HEADER, value);
+    }
 }
 
 impl ApiGateway {
@@ -104,39 +76,26 @@ impl ApiGateway {
         content: StoredContent,
     ) -> ApiResponse {
         let etag = format!("\"{}\"", head.etag);
-        let len = match &content {
-            StoredContent::Buffered(bytes) => bytes.len() as u64,
-            StoredContent::Streamed(source) => source.len(),
-        };
+        let len = content.size();
         let verdict = parse_conditions(&request.headers).evaluate(Some((head.etag, head.modified)));
         let range = requested_range((&request.method, &request.headers), &etag, len);
-        let mut response = match (verdict, range) {
-            (ConditionVerdict::Changed, _) => ApiError::new(
-                StatusCode::PRECONDITION_FAILED,
-                "the content is not the version that the request names",
-                format!("the current ETag is {etag}"),
-            )
-            .into_response(),
-            (ConditionVerdict::Unchanged, _) => {
+        let mut response = match verdict {
+            ConditionVerdict::Changed => {
+                let error = "the content is not the version that the request names";
+                ApiError::changed(error, format!("the current ETag is {etag}")).into_response()
+            }
+            ConditionVerdict::Unchanged => {
                 build_response(StatusCode::NOT_MODIFIED, head.media_type, Bytes::new())
             }
-            (_, RequestedRange::Unsatisfiable) => {
-                let (status, error) = (StatusCode::RANGE_NOT_SATISFIABLE, "the range has no bytes");
-                let hint = format!("the content has {len} bytes");
-                let mut response = ApiError::new(status, error, hint).into_response();
-                set_header(
-                    &mut response,
-                    header::CONTENT_RANGE,
-                    format_args!("bytes */{len}"),
-                );
-                response
-            }
-            (_, RequestedRange::All) => self.send(request, &head, content, 0..len).await?,
-            (_, RequestedRange::Part(from, to)) => {
-                let mut response = self.send(request, &head, content, from..to).await?;
-                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-                let part = format_args!("bytes {from}-{}/{len}", to - 1);
-                set_header(&mut response, header::CONTENT_RANGE, part);
+            ConditionVerdict::Proceed => {
+                let mut response = match range.bytes(len) {
+                    Some(bytes) => self.send(request, &head, content, bytes).await?,
+                    None => {
+                        let hint = format!("the content has {len} bytes");
+                        ApiError::empty_range("the range has no bytes", hint).into_response()
+                    }
+                };
+                range.describe(&mut response, len);
                 response
             }
         };
@@ -165,7 +124,11 @@ impl ApiGateway {
                 respond(bytes.slice(index(range.start)..index(range.end)))
             }
             StoredContent::Streamed(source) => {
-                let slot = take_slot(&self.downloads, DOWNLOADS_MAX, "downloads")?;
+                let slot = self.downloads.clone().try_acquire_owned().map_err(|_| {
+                    let limit = format!("{DOWNLOADS_MAX} large downloads at once");
+                    let error = format!("the node has reached its limit of {limit}");
+                    ApiError::too_many(error, "try again in a moment, or use another node")
+                })?;
                 let source = probe(source, range.start).await?;
                 respond(Bytes::new()).map(|_| stream_range(source, range, READ_BYTES, slot))
             }
@@ -189,12 +152,12 @@ async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn
     let read = tokio::task::spawn_blocking(move || source.read(at, 1).map(|_| source));
     read.await.map_err(ApiError::failed)?.map_err(|error| {
         let hint = "start a node that has the content; `cellfs where PATH` lists the nodes";
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error, hint)
+        ApiError::unavailable(error, hint)
     })
 }
 
 /// Builds the JSON of a page, with the URL of the next page of the same version.
-pub(super) fn listing_response(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
+pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
     let last = page.entries.last().filter(|_| page.has_more);
     let next_url = last.map(|last| {
         let is_kept = |pair: &&str| {
@@ -228,12 +191,15 @@ pub(super) fn listing_response(request: &ApiRequest, page: &ListingPage) -> ApiR
 }
 
 /// Answers a write. `body` holds the fields that name what was written.
-pub(super) fn receipt_response(receipt: &WriteReceipt, mut body: Value) -> Response<ResponseBody> {
-    let report = &receipt.replicas;
-    body["etag"] = json!(receipt.etag);
+pub(super) fn receipt(mut receipt: WriteReceipt, mut body: Value) -> Response<ResponseBody> {
+    let (written, report) = (receipt.entries.pop().unwrap_or_default(), &receipt.replicas);
+    if let (Some(id), Some(stored)) = (body.get_mut("id"), &written.etag) {
+        *id = json!(stored);
+    }
+    body["etag"] = json!(written.etag);
     body["version"] = json!(receipt.version);
     body["replicas"] = json!(report);
-    let status = match (report.reached, receipt.is_created) {
+    let status = match (report.reached, written.is_created) {
         (true, true) => StatusCode::CREATED,
         (true, false) => StatusCode::OK,
         (false, _) => {
@@ -241,30 +207,16 @@ pub(super) fn receipt_response(receipt: &WriteReceipt, mut body: Value) -> Respo
             let lacking = report.describe_lacking();
             body["hint"] =
                 format!("{lacking}; nothing is rolled back, and repeating is safe").into();
-            StatusCode::GATEWAY_TIMEOUT
+            LEVEL_NOT_REACHED
         }
     };
     let mut response = build_response(status, "application/json", format!("{body}\n"));
-    if let Some(etag) = &receipt.etag {
+    if let Some(etag) = &written.etag {
         set_header(&mut response, header::ETAG, format_args!("\"{etag}\""));
     }
     set_version(&mut response, receipt.version.as_deref());
     set_replicas(&mut response, report);
     let waited = receipt.waited.as_secs_f64() * 1e3;
     add_timing(&mut response, "replicate", waited);
-    response
-}
-
-/// Answers a read for which too few members have answered.
-pub(super) fn stale_read_response(report: &ReplicaReport) -> Response<ResponseBody> {
-    let (answered, nodes, required) = (report.durable, report.nodes, report.required);
-    let error =
-        format!("the versions of {answered} of {nodes} nodes are here; the level needs {required}");
-    let hint = format!(
-        "{}; consistency=lazy reads this node alone",
-        report.describe_lacking()
-    );
-    let mut response = ApiError::new(StatusCode::GATEWAY_TIMEOUT, error, hint).into_response();
-    set_replicas(&mut response, report);
     response
 }

@@ -1,81 +1,80 @@
 //! Errors of the HTTP API: a status, and JSON with `error` and `hint`.
+//!
+//! Invariant: this file chooses the status of every refusal and failure.
 
 use std::fmt::Display;
 
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
-use serde::{Deserialize, Serialize};
 
+use crate::base::id::VolumeName;
 use crate::control::failure::{CommandError, CommandExitCode};
+use crate::fs::by_path::PathRefusal;
 use crate::interfaces::http::{ResponseBody, build_response};
+use crate::services::events::EventQueryError;
+use crate::services::events::entry::CursorError;
+use crate::services::files::FilesError;
+
+/// The status of a write that is durable here, but has not reached its level in time.
+pub(super) const LEVEL_NOT_REACHED: StatusCode = StatusCode::GATEWAY_TIMEOUT;
 
 /// The result of an API operation.
-pub type ApiResult<T> = Result<T, ApiError>;
+pub(super) type ApiResult<T> = Result<T, ApiError>;
 
 /// A refused or failed API request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{error}")]
-pub struct ApiError {
-    status: u16,
+#[derive(Debug)]
+pub(super) struct ApiError {
+    status: StatusCode,
     /// What happened.
-    pub error: String,
+    error: String,
     /// What the client can do about it.
-    pub hint: String,
+    hint: String,
+}
+
+/// Defines a constructor for each kind of refusal that HTTP itself has.
+macro_rules! refusals {
+    ($($name:ident => $status:ident,)*) => {$(
+        pub(super) fn $name(error: impl Display, hint: impl Display) -> Self {
+            Self::new(StatusCode::$status, error, hint)
+        }
+    )*};
 }
 
 impl ApiError {
-    /// Creates an error with any status.
-    #[must_use]
-    pub fn new(status: StatusCode, error: impl Display, hint: impl Display) -> Self {
+    fn new(status: StatusCode, error: impl Display, hint: impl Display) -> Self {
         Self {
-            status: status.as_u16(),
+            status,
             error: error.to_string(),
             hint: hint.to_string(),
         }
     }
 
-    /// Creates a 400 error.
-    #[must_use]
-    pub fn bad_request(error: impl Display, hint: impl Display) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, error, hint)
+    refusals! {
+        bad_request => BAD_REQUEST,
+        forbidden => FORBIDDEN,
+        not_found => NOT_FOUND,
+        wrong_method => METHOD_NOT_ALLOWED,
+        stalled => REQUEST_TIMEOUT,
+        conflict => CONFLICT,
+        changed => PRECONDITION_FAILED,
+        too_large => PAYLOAD_TOO_LARGE,
+        name_too_long => URI_TOO_LONG,
+        encoded => UNSUPPORTED_MEDIA_TYPE,
+        empty_range => RANGE_NOT_SATISFIABLE,
+        too_many => TOO_MANY_REQUESTS,
+        unavailable => SERVICE_UNAVAILABLE,
     }
 
-    /// Creates a 403 error.
-    #[must_use]
-    pub fn forbidden(error: impl Display, hint: impl Display) -> Self {
-        Self::new(StatusCode::FORBIDDEN, error, hint)
-    }
-
-    /// Creates a 500 error, for a failure of the node.
-    #[must_use]
-    pub fn failed(error: impl Display) -> Self {
-        let hint = "run `cellfs status` on the node";
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, error, hint)
-    }
-
-    /// Creates a 507 error.
-    #[must_use]
-    pub fn disk_full() -> Self {
-        let hint = "free space on the disk of the state directory, or use another node";
-        Self::new(
-            StatusCode::INSUFFICIENT_STORAGE,
-            "the disk of the node is full",
-            hint,
-        )
-    }
-
-    /// Returns the HTTP status.
-    #[must_use]
-    pub fn status(&self) -> StatusCode {
-        StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY)
+    /// Creates an error for a failure of the node.
+    pub(super) fn failed(error: impl Display) -> Self {
+        CommandError::failed(error).into()
     }
 
     /// Builds the response, with the headers that the status requires.
-    #[must_use]
-    pub fn into_response(self) -> Response<ResponseBody> {
+    pub(super) fn into_response(self) -> Response<ResponseBody> {
         let body = serde_json::json!({ "error": self.error, "hint": self.hint });
-        let mut response = build_response(self.status(), "application/json", format!("{body}\n"));
-        let extra: &[_] = match self.status() {
+        let mut response = build_response(self.status, "application/json", format!("{body}\n"));
+        let extra: &[_] = match self.status {
             StatusCode::UNAUTHORIZED => &[
                 (header::WWW_AUTHENTICATE, "Basic realm=\"cellfs\""),
                 (header::WWW_AUTHENTICATE, "Bearer realm=\"cellfs\""),
@@ -95,22 +94,123 @@ impl ApiError {
 
 impl From<CommandError> for ApiError {
     fn from(failure: CommandError) -> Self {
-        let mut error = Self::failed(failure.what);
-        if failure.code == CommandExitCode::Usage {
-            error.status = StatusCode::BAD_REQUEST.as_u16();
-        }
-        error.hint = failure.hint.unwrap_or(error.hint);
-        error
+        let status = match failure.code {
+            CommandExitCode::Usage => StatusCode::BAD_REQUEST,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let hint = (failure.hint.as_deref()).unwrap_or("run `cellfs status` on the node");
+        Self::new(status, &failure.what, hint)
     }
 }
 
-impl From<std::io::Error> for ApiError {
-    fn from(error: std::io::Error) -> Self {
-        match error.kind() {
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-                Self::disk_full()
-            }
-            _ => Self::failed(format!("the disk of the node failed: {error}")),
+impl From<EventQueryError> for ApiError {
+    fn from(error: EventQueryError) -> Self {
+        let hint = "since=start sends all retained events; without a cursor, the stream starts now";
+        match error {
+            EventQueryError::Cursor(why @ CursorError::Malformed) => Self::bad_request(why, hint),
+            EventQueryError::Cursor(why) => Self::new(StatusCode::GONE, why, hint),
+            EventQueryError::Failed(failure) => failure.into(),
         }
     }
+}
+
+impl From<FilesError> for ApiError {
+    fn from(error: FilesError) -> Self {
+        Self::new(status_of(&error), &error, hint_for(&error))
+    }
+}
+
+fn status_of(error: &FilesError) -> StatusCode {
+    use {FilesError as E, PathRefusal as P};
+    match error {
+        E::BatchLength | E::UploadBroken(_) | E::UnknownRevision(_) => StatusCode::BAD_REQUEST,
+        E::Path(P::InvalidAttributes(..) | P::Overlap(_)) => StatusCode::BAD_REQUEST,
+        E::NoToken | E::InvalidToken => StatusCode::UNAUTHORIZED,
+        E::ReadOnlyToken(_) | E::OutOfScope(..) | E::ReadOnlyNode => StatusCode::FORBIDDEN,
+        E::NotApproved(_) | E::Path(P::Reserved(_)) => StatusCode::FORBIDDEN,
+        E::NoVolume(_) | E::NoObject(..) | E::BeforeFirstState => StatusCode::NOT_FOUND,
+        E::Path(P::NotFound(_)) => StatusCode::NOT_FOUND,
+        E::UploadStalled => StatusCode::REQUEST_TIMEOUT,
+        E::Path(P::NotDirectory(_) | P::IsDirectory(_) | P::NotEmpty(_)) => StatusCode::CONFLICT,
+        E::Path(P::Exists(_) | P::IntoItself(_)) => StatusCode::CONFLICT,
+        E::NoContent(..) | E::SeveralLeaders => StatusCode::CONFLICT,
+        E::StateExpired(_) | E::ContentExpired | E::ContentPurged => StatusCode::GONE,
+        E::Path(P::ConditionFailed(..)) => StatusCode::PRECONDITION_FAILED,
+        E::Path(P::TooManyEntries(_)) => StatusCode::PAYLOAD_TOO_LARGE,
+        E::BatchTooLarge | E::ContentTooLong => StatusCode::PAYLOAD_TOO_LARGE,
+        E::WrongId(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        E::TooManyUploads => StatusCode::TOO_MANY_REQUESTS,
+        E::LeaderLost(_) | E::LeaderTooOld => StatusCode::BAD_GATEWAY,
+        E::NodeGoing(_) | E::Purging(_) | E::ObjectUnavailable(_) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+        E::TooFewAnswers(_) | E::LeaderSilent => StatusCode::GATEWAY_TIMEOUT,
+        E::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        E::Node(failure) => ApiError::from(failure.clone()).status,
+    }
+}
+
+fn hint_for(error: &FilesError) -> String {
+    use {FilesError as E, PathRefusal as P};
+    let hint: &str = match error {
+        E::NoToken | E::InvalidToken => {
+            "create a token with `cellfs token create NAME`, and send it in the header \
+             `Authorization: Bearer TOKEN`"
+        }
+        E::ReadOnlyToken(hint) => hint,
+        E::OutOfScope(volume, path) => {
+            let volume = volume.as_ref().map_or("VOLUME", VolumeName::as_str);
+            &format!("the token is valid for /v1/files/{volume}/{path}")
+        }
+        E::ReadOnlyNode | E::NodeGoing(_) => "send the request to another node",
+        E::TooFewAnswers(report) => {
+            &(report.describe_lacking() + "; consistency=lazy reads this node alone")
+        }
+        E::NotApproved(_) => "the node's --before-accept command refused the write",
+        E::BatchLength | E::BatchTooLarge | E::SeveralLeaders | E::Path(P::Overlap(_)) => {
+            "send the changes in separate requests"
+        }
+        E::ContentTooLong => "split the content",
+        E::TooManyUploads => "try again in a moment, or use another node",
+        E::UploadStalled | E::UploadBroken(_) => "nothing was stored; send the request again",
+        E::LeaderTooOld => "upgrade the leader, or choose another level",
+        E::LeaderLost(_) | E::LeaderSilent => {
+            "the leader may or may not have applied the request; repeating is safe"
+        }
+        E::NoVolume(name) => &format!(
+            "`cellfs volume list` lists the volumes; POST /v1/files/{name}?mkdir creates it"
+        ),
+        E::Purging(_) => "try again, or ask another node",
+        E::Path(P::NotFound(_)) => {
+            "list the directory; ?consistency=quorum asks other nodes, and ?at=TIME reads the past"
+        }
+        E::Path(P::NotDirectory(_)) => "delete or rename it first; links are not followed",
+        E::Path(P::IsDirectory(_)) => "name a file, or delete the directory first",
+        E::Path(P::NotEmpty(_)) => "add ?recursive to delete everything in it",
+        E::Path(P::Exists(_)) => "delete it first, or choose another name",
+        E::Path(P::IntoItself(_)) => "choose a destination outside it",
+        E::Path(P::Reserved(_)) => "the root and /.cellfs are reserved",
+        E::Path(P::TooManyEntries(_)) => "send a request for each subdirectory",
+        E::Path(P::InvalidAttributes(..)) => "set such attributes through a mounted folder",
+        E::Path(P::ConditionFailed(_, None)) => "the path does not exist",
+        E::Path(P::ConditionFailed(_, Some(tag))) => {
+            &format!("the current ETag is \"{tag}\"; read the file again")
+        }
+        E::NoContent(..) => "use it through a mounted folder",
+        E::NoObject(..) => "GET /v1/objects lists the objects; ?volume=NAME selects another volume",
+        E::ObjectUnavailable(_) => "start a node that has the content",
+        E::WrongId(_) => {
+            "nothing was stored; PUT /v1/objects stores the content and answers with its id"
+        }
+        E::UnknownRevision(_) | E::BeforeFirstState => {
+            "`at` takes a time in UTC such as 2026-11-21T10:00 or 10min, a Cellfs-Version or ETag \
+             that this node has, a branch or a tag"
+        }
+        E::StateExpired(_) => "cellfs log lists the states that are kept",
+        E::ContentExpired => "read a later version; cellfs retention shows the policy",
+        E::ContentPurged => "read another version; cellfs purge lists the purges",
+        E::DiskFull => "free space on the disk of the state directory, or use another node",
+        E::Node(failure) => &ApiError::from(failure.clone()).hint,
+    };
+    hint.to_owned()
 }

@@ -6,19 +6,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{ApiError, ApiGateway, ApiHost, ApiRequest, ApiResponse, ApiResult};
-use crate::base::access::AccessGrant;
+use super::error::{ApiError, ApiResult};
+use super::request::ApiRequest;
+use super::{ApiGateway, ApiResponse};
+use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::path::VolumePath;
 use crate::control::wire::{EventPage, EventQuery};
-use crate::interfaces::http;
-use crate::interfaces::http::{build_response, request_token};
+use crate::interfaces::http::{self, build_response};
+use crate::services::events::EventService;
+use crate::services::files::{ClientCredentials, Files};
 
 /// Open streams per node. Each holds one of the port's connections.
 pub(super) const STREAMS_MAX: usize = 128;
@@ -27,19 +29,10 @@ const KEEP_ALIVE_S: u64 = 30;
 /// How soon a quiet stream notices that its token has expired or was revoked.
 const TOKEN_CHECK: Duration = Duration::from_secs(5);
 
-/// The node operations needed by event streams.
-#[async_trait]
-pub trait EventHost: Send + Sync + 'static {
-    /// Returns the events that the query selects and the grant permits.
-    ///
-    /// # Errors
-    /// Fails if the cursor is not usable or the node is stopping.
-    async fn events(&self, query: EventQuery, grant: AccessGrant) -> ApiResult<EventPage>;
-}
-
 struct EventStream {
-    host: Arc<dyn ApiHost>,
-    token: String,
+    files: Arc<Files>,
+    events: Arc<EventService>,
+    credentials: ClientCredentials,
     grant: AccessGrant,
     query: EventQuery,
     _slot: OwnedSemaphorePermit,
@@ -47,7 +40,8 @@ struct EventStream {
 
 impl EventStream {
     fn is_authorized(&self) -> bool {
-        self.host.authorize(&self.token).as_ref() == Some(&self.grant)
+        let grant = self.files.authorize(&self.credentials, AccessRights::Read);
+        grant.is_ok_and(|grant| grant == self.grant)
     }
 
     /// Returns the next part of the body, or `None` to end the stream.
@@ -59,13 +53,33 @@ impl EventStream {
         };
         let page = tokio::select! {
             // After an error, the client learns the cause when it reconnects.
-            page = self.host.events(self.query.clone(), self.grant.clone()) => page.ok()?,
+            page = next_page(&self.events, &self.query, &self.grant) => page.ok()?,
             () = revoked => return None,
         };
         let chunk = self.is_authorized().then(|| encode(&page))?;
         self.query.since = Some(page.cursor);
         Some((chunk, self))
     }
+}
+
+/// Returns the events that the query selects and the grant permits.
+async fn next_page(
+    events: &Arc<EventService>,
+    query: &EventQuery,
+    grant: &AccessGrant,
+) -> ApiResult<EventPage> {
+    if events.stop.is_cancelled() {
+        let hint = "connect again with the last cursor";
+        return Err(ApiError::unavailable("the node is stopping", hint));
+    }
+    if let Some(name) = query.volume.as_ref().filter(|_| query.since.is_none())
+        && events.volumes.get(name).is_none()
+    {
+        let error = format!("there is no volume {name}");
+        let hint = "`cellfs volume list` lists the volumes";
+        return Err(ApiError::not_found(error, hint));
+    }
+    Ok((events.next_events(query.clone(), Some(grant.clone()))).await?)
 }
 
 /// Encodes a page. JSON escapes line breaks, so no path can end a field.
@@ -114,15 +128,16 @@ fn parse_query(request: &ApiRequest, grant: &AccessGrant) -> ApiResult<EventQuer
 
 impl ApiGateway {
     pub(super) async fn stream_events(&self, request: &ApiRequest) -> ApiResponse {
-        let grant = self.authorize(request)?;
+        let credentials = request.credentials();
+        let grant = self.files.authorize(&credentials, AccessRights::Read)?;
         let mut query = parse_query(request, &grant)?;
         let slot = self.event_streams.clone().try_acquire_owned();
         let slot = slot.map_err(|_| {
             let error = format!("the node has reached its limit of {STREAMS_MAX} event streams");
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, error, "close another stream")
+            ApiError::too_many(error, "close another stream")
         })?;
         // The first page is read before the status is sent, so that a bad cursor is an error.
-        let first = self.host.events(query.clone(), grant.clone()).await?;
+        let first = next_page(&self.events, &query, &grant).await?;
         let mut response = build_response(StatusCode::OK, "text/event-stream", "");
         let unbuffered = HeaderValue::from_static("no");
         response
@@ -134,8 +149,9 @@ impl ApiGateway {
         let opening = stream::iter([encode(&first)]);
         (query.since, query.wait_s) = (Some(first.cursor), KEEP_ALIVE_S);
         let rest = EventStream {
-            host: self.host.clone(),
-            token: request_token(&request.head.headers).unwrap_or_default(),
+            files: self.files.clone(),
+            events: self.events.clone(),
+            credentials,
             grant,
             query,
             _slot: slot,

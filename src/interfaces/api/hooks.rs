@@ -5,34 +5,20 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::{HeaderMap, StatusCode};
 use ring::hmac;
 
-use super::{ApiError, ApiGateway, ApiRequest, ApiResponse, ApiResult};
-use crate::base::id::VolumeName;
-use crate::control::wire::SecretText;
+use super::error::{ApiError, ApiResult};
+use super::request::ApiRequest;
+use super::{ApiGateway, ApiResponse};
 use crate::interfaces::http::build_response;
 
 /// GitHub sends no larger payload.
 const PAYLOAD_BYTES_MAX: u64 = 25 << 20;
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The node operations needed by webhooks.
-#[async_trait]
-pub trait WebhookHost: Send + Sync + 'static {
-    /// Returns the id and the secret of each mirror that the volume pulls from.
-    fn webhook_secrets(&self, volume: &VolumeName) -> Vec<(String, SecretText)>;
-
-    /// Makes the cell pull from a mirror soon.
-    ///
-    /// # Errors
-    /// Fails if the node cannot tell the members.
-    async fn request_pull(&self, mirror: &str) -> ApiResult<()>;
-}
 
 fn first_header<'a>(headers: &'a HeaderMap, names: [&str; 2]) -> Option<&'a str> {
     names
@@ -65,8 +51,7 @@ async fn hash_payload(body: &mut Incoming, hashers: &mut [hmac::Context]) -> Api
     let mut length = 0;
     loop {
         if body.size_hint().lower().saturating_add(length) > PAYLOAD_BYTES_MAX {
-            return Err(ApiError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
+            return Err(ApiError::too_large(
                 format!("the payload exceeds the limit of {PAYLOAD_BYTES_MAX} bytes"),
                 "send a shorter payload; the node reads the commits from the mirror",
             ));
@@ -87,7 +72,7 @@ impl ApiGateway {
         let headers = &request.head.headers;
         let signature = parse_signature(headers).ok_or_else(refusal)?;
         let volume = request.rest.parse().map_err(|_| refusal())?;
-        let mirrors = self.host.webhook_secrets(&volume);
+        let mirrors = self.mirrors.webhook_secrets(&volume);
         let keys = mirrors
             .iter()
             .map(|(_, secret)| hmac::Key::new(hmac::HMAC_SHA256, secret.0.as_bytes()));
@@ -99,7 +84,7 @@ impl ApiGateway {
         );
         hashed.await.map_err(|_| {
             let error = format!("the payload took more than {} s", PAYLOAD_TIMEOUT.as_secs());
-            ApiError::new(StatusCode::REQUEST_TIMEOUT, error, "send the payload again")
+            ApiError::stalled(error, "send the payload again")
         })??;
         let mut signed = Vec::new();
         for ((id, _), hasher) in mirrors.into_iter().zip(hashers) {
@@ -119,13 +104,9 @@ impl ApiGateway {
             StatusCode::OK
         };
         for id in &signed {
-            self.host.request_pull(id).await?;
+            self.mirrors.request_pull(id)?;
         }
-        let answer = serde_json::json!({ "pulling": signed });
-        Ok(build_response(
-            status,
-            "application/json",
-            format!("{answer}\n"),
-        ))
+        let answer = format!("{}\n", serde_json::json!({ "pulling": signed }));
+        Ok(build_response(status, "application/json", answer))
     }
 }

@@ -1,27 +1,12 @@
 //! `GET /v1/health` and `GET /metrics`. Like `/v1/status`, both need no token on loopback.
 
-use async_trait::async_trait;
 use hyper::{Method, StatusCode};
 
-use super::{ApiError, ApiGateway, ApiRequest, ApiResponse, ApiResult};
-use crate::control::wire::{HealthColor, HealthReport};
-use crate::interfaces::http::{build_response, host_is_localhost_or_ip};
-
-/// The node operations needed for monitoring.
-#[async_trait]
-pub trait MonitoringHost: Send + Sync + 'static {
-    /// Returns the node's health.
-    ///
-    /// # Errors
-    /// Fails if the node is stopping.
-    async fn health(&self) -> ApiResult<HealthReport>;
-
-    /// Returns the metrics in Prometheus' text format.
-    ///
-    /// # Errors
-    /// Fails if the node is stopping.
-    async fn metrics(&self) -> ApiResult<String>;
-}
+use super::error::{ApiError, ApiResult};
+use super::request::ApiRequest;
+use super::{ApiGateway, ApiResponse};
+use crate::control::wire::HealthColor;
+use crate::interfaces::http::{build_response, host_is_localhost_or_ip, traffic_bytes};
 
 /// Returns a method as a label. Clients can invent methods, and must not add series that way.
 pub(super) fn method_label(method: &Method) -> &'static str {
@@ -33,7 +18,10 @@ impl ApiGateway {
     fn authorize_monitoring(&self, request: &ApiRequest) -> ApiResult<()> {
         let is_open = request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers);
         // A scoped token is refused on loopback too, where a proxy may pass it on.
-        let grant = match self.authorize(request) {
+        let grant = match self
+            .files
+            .authorize(&request.credentials(), request.rights())
+        {
             Err(_) if is_open => return Ok(()),
             grant => grant?,
         };
@@ -48,7 +36,7 @@ impl ApiGateway {
 
     pub(super) async fn report_health(&self, request: &ApiRequest) -> ApiResponse {
         self.authorize_monitoring(request)?;
-        let report = self.host.health().await?;
+        let report = self.health.health().await?;
         // A yellow node still serves, so a load balancer must keep it.
         let status = match report.status {
             HealthColor::Green | HealthColor::Yellow => StatusCode::OK,
@@ -60,10 +48,8 @@ impl ApiGateway {
 
     pub(super) async fn report_metrics(&self, request: &ApiRequest) -> ApiResponse {
         self.authorize_monitoring(request)?;
-        let (kind, page) = (
-            "text/plain; version=0.0.4; charset=utf-8",
-            self.host.metrics(),
-        );
-        Ok(build_response(StatusCode::OK, kind, page.await?))
+        let page = self.health.metrics(traffic_bytes()).await?;
+        let kind = "text/plain; version=0.0.4; charset=utf-8";
+        Ok(build_response(StatusCode::OK, kind, page))
     }
 }

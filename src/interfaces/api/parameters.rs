@@ -1,21 +1,21 @@
-//! Reads the addresses, levels, conditions and listing options of requests for files and objects.
+//! Reads the addresses, ids, levels, changes and listing options of requests for files and objects.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use hyper::StatusCode;
-use hyper::header::{self, HeaderMap, HeaderName};
+use hyper::Method;
 
-use super::ApiRequest;
 use super::error::{ApiError, ApiResult};
 use super::query::{QueryParameters, decode};
-use super::store::FileAddress;
+use super::request::ApiRequest;
+use crate::base::cid::{ACCEPTED_FORMATS, Cid};
 use crate::base::consistency::{ConsistencyDemand, parse_timeout};
 use crate::base::id::VolumeName;
 use crate::base::limit::PATH_BYTES_MAX;
 use crate::base::listing::ListingQuery;
 use crate::base::name::{EntryName, InvalidName};
 use crate::base::path::VolumePath;
-use crate::base::precondition::RequestConditions;
+use crate::fs::by_path::{PathChange, PathEdit, WriteAttributes};
+use crate::interfaces::http::parse_conditions;
 
 /// How long a request without `timeout` waits for other nodes.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,36 +25,83 @@ const DEFAULT_PAGE_ENTRIES: usize = 1000;
 const PAGE_ENTRIES_MAX: usize = 10_000;
 
 /// Parses `VOLUME/PATH` and the parameter `subpath`. One trailing slash is allowed.
-pub(super) fn parse_address(request: &ApiRequest) -> ApiResult<FileAddress> {
+pub(super) fn parse_address(request: &ApiRequest) -> ApiResult<(VolumeName, VolumePath)> {
     let encoded = request.rest.as_str();
     let (volume, path) = encoded.split_once('/').unwrap_or((encoded, ""));
     let volume = String::from_utf8_lossy(&decode(volume)?).parse::<VolumeName>();
-    let volume = volume.map_err(|error| {
-        ApiError::bad_request(
-            error,
-            "a path starts with its volume, as in /v1/files/cell/PATH",
-        )
-    })?;
+    let hint = "a path starts with its volume, as in /v1/files/cell/PATH";
+    let volume = volume.map_err(|error| ApiError::bad_request(error, hint))?;
     let mut names = match path {
         "" => Vec::new(),
         path => (path.strip_suffix('/').unwrap_or(path).split('/'))
             .map(decode)
             .collect::<ApiResult<_>>()?,
     };
-    names.extend(
-        request
-            .query
-            .bytes("subpath")
-            .into_iter()
-            .flat_map(split_names),
-    );
-    let path = join_names(names)?;
-    Ok(FileAddress { volume, path })
+    let subpath = request.query.bytes("subpath");
+    names.extend(subpath.into_iter().flat_map(split_names));
+    Ok((volume, join_names(names)?))
 }
 
-/// Parses the decoded value of `rename-to` or `copy-to`, a path from the root of the volume.
-pub(super) fn parse_destination(path: &[u8]) -> ApiResult<VolumePath> {
-    join_names(split_names(path).collect())
+/// Returns the id in the path, or `None` for the collection.
+pub(super) fn parse_id(request: &ApiRequest) -> ApiResult<Option<Cid>> {
+    if request.rest.is_empty() {
+        return Ok(None);
+    }
+    let id = String::from_utf8_lossy(&decode(&request.rest)?).parse();
+    match id.map_err(|error| ApiError::bad_request(error, ACCEPTED_FORMATS))? {
+        Cid::Git(_) if !request.is_read() => Err(ApiError::bad_request(
+            "git objects can only be read",
+            "push with git, or use an id that starts with bafkrei",
+        )),
+        id => Ok(Some(id)),
+    }
+}
+
+/// Returns the change that a request asks for, with its conditions.
+pub(super) fn parse_change(request: &ApiRequest, path: VolumePath) -> ApiResult<PathChange> {
+    let mut conditions = parse_conditions(&request.head.headers);
+    // `If-Modified-Since` applies only to reads.
+    conditions.modified_since = None;
+    Ok(PathChange {
+        edit: parse_edit(request, &path)?,
+        path,
+        conditions,
+    })
+}
+
+fn parse_edit(request: &ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
+    let query = &request.query;
+    if request.head.method == Method::DELETE {
+        let is_recursive = query.flag("recursive")?;
+        return Ok(PathEdit::Delete { is_recursive });
+    }
+    let overwrites = query.bytes("overwrite").is_none() || query.flag("overwrite")?;
+    let (rename_to, copy_to) = (query.bytes("rename-to"), query.bytes("copy-to"));
+    let ends_with_slash = request.rest.ends_with('/') && query.bytes("subpath").is_none();
+    match (query.flag("mkdir")?, rename_to, copy_to) {
+        (false, Some(to), None) | (false, None, Some(to)) => Ok(PathEdit::Transfer {
+            to: join_names(split_names(to).collect())?,
+            is_copy: copy_to.is_some(),
+            overwrites,
+        }),
+        (_, None, None) if !overwrites => Err(ApiError::bad_request(
+            "overwrite applies only to rename-to and copy-to",
+            "send the header `If-None-Match: *`",
+        )),
+        (true, None, None) => Ok(PathEdit::MakeDirectory(WriteAttributes::default())),
+        (false, None, None) if path.is_root() || ends_with_slash => Err(ApiError::conflict(
+            "the path names a directory, which has no content",
+            "add the file's name, or create a directory with POST and ?mkdir",
+        )),
+        (false, None, None) => {
+            request.check_body()?;
+            Ok(PathEdit::Write(WriteAttributes::default()))
+        }
+        _ => Err(ApiError::bad_request(
+            "the request has more than one action",
+            "use one of mkdir, rename-to and copy-to",
+        )),
+    }
 }
 
 fn split_names(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
@@ -63,7 +110,7 @@ fn split_names(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn join_names(names: Vec<Vec<u8>>) -> ApiResult<VolumePath> {
-    let too_long = |error| ApiError::new(StatusCode::URI_TOO_LONG, error, "use shorter names");
+    let too_long = |error| ApiError::name_too_long(error, "use shorter names");
     let len = names.iter().map(|name| name.len() + 1).sum::<usize>();
     if len > PATH_BYTES_MAX + 1 {
         let error = format!("the path is longer than the limit of {PATH_BYTES_MAX} bytes");
@@ -101,8 +148,7 @@ pub(super) fn parse_listing(query: &QueryParameters) -> ApiResult<ListingQuery> 
     };
     let limit = query.parsed("limit", parse_limit)?;
     if limit.is_some_and(|limit| limit > PAGE_ENTRIES_MAX) {
-        return Err(ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
+        return Err(ApiError::too_large(
             format!("a page has a limit of {PAGE_ENTRIES_MAX} entries"),
             "ask for fewer entries, and follow `next_url`",
         ));
@@ -113,25 +159,4 @@ pub(super) fn parse_listing(query: &QueryParameters) -> ApiResult<ListingQuery> 
         limit: limit.unwrap_or(DEFAULT_PAGE_ENTRIES),
         is_recursive: query.flag("recursive")?,
     })
-}
-
-/// Reads the conditional headers. A malformed date is ignored, as RFC 9110 demands.
-pub(super) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
-    let tags = |name: HeaderName| {
-        let values = headers.get_all(&name).iter();
-        let lists = values.map(|value| value.to_str().unwrap_or_default());
-        let tags = lists.flat_map(|list| list.split(','));
-        let tags = tags.map(|tag| tag.trim().replace('"', ""));
-        headers.contains_key(&name).then(|| tags.collect())
-    };
-    let seconds = |name: HeaderName| {
-        let time = httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()?;
-        i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_secs()).ok()
-    };
-    RequestConditions {
-        if_match: tags(header::IF_MATCH),
-        if_none_match: tags(header::IF_NONE_MATCH),
-        unmodified_since: seconds(header::IF_UNMODIFIED_SINCE),
-        modified_since: seconds(header::IF_MODIFIED_SINCE),
-    }
 }

@@ -1,12 +1,11 @@
 //! Decodes query parameters and path segments. Values are bytes, because file names are.
 
-use percent_encoding::percent_decode_str;
-
 use super::error::{ApiError, ApiResult};
+use crate::interfaces::http::decode_escapes;
 
 /// The parameters of a request. Each is known to the route and appears once.
 #[derive(Debug, Default)]
-pub struct QueryParameters(Vec<(&'static str, Vec<u8>)>);
+pub(super) struct QueryParameters(Vec<(&'static str, Vec<u8>)>);
 
 impl QueryParameters {
     /// Parses a query in the encoding of HTML forms, where `+` is a space.
@@ -23,10 +22,8 @@ impl QueryParameters {
                     [] => "this request takes no parameters".to_owned(),
                     _ => format!("this request takes: {}", known.join(", ")),
                 };
-                return Err(ApiError::bad_request(
-                    format!("unknown parameter {name:?}"),
-                    hint,
-                ));
+                let error = format!("unknown parameter {name:?}");
+                return Err(ApiError::bad_request(error, hint));
             };
             if parsed.bytes(name).is_some() {
                 let error = format!("the parameter {name} appears twice");
@@ -38,8 +35,7 @@ impl QueryParameters {
     }
 
     /// Returns a parameter's bytes.
-    #[must_use]
-    pub fn bytes(&self, name: &str) -> Option<&[u8]> {
+    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
         let found = self.0.iter().find(|(given, _)| *given == name);
         found.map(|(_, value)| value.as_slice())
     }
@@ -48,7 +44,7 @@ impl QueryParameters {
     ///
     /// # Errors
     /// Fails with 400 if the value is not UTF-8 or `parse` refuses it. The hint is `parse`'s error.
-    pub fn parsed<T, E: std::fmt::Display>(
+    pub(super) fn parsed<T, E: std::fmt::Display>(
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
@@ -67,7 +63,7 @@ impl QueryParameters {
     ///
     /// # Errors
     /// Fails with 400 if the value is neither true nor false.
-    pub fn flag(&self, name: &str) -> ApiResult<bool> {
+    pub(super) fn flag(&self, name: &str) -> ApiResult<bool> {
         let parse = |text: &str| match text.to_ascii_lowercase().as_str() {
             "" | "true" | "1" | "yes" => Ok(true),
             "false" | "0" | "no" => Ok(false),
@@ -77,13 +73,7 @@ impl QueryParameters {
     }
 }
 
-/// Decodes percent escapes. A malformed escape is an error, because guessing could name another
-/// file.
 pub(super) fn decode(text: &str) -> ApiResult<Vec<u8>> {
-    let starts_with_hex = |rest: &str| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
-    if !text.split('%').skip(1).all(starts_with_hex) {
-        let error = "a % is not followed by two hexadecimal digits";
-        return Err(ApiError::bad_request(error, "write a percent sign as %25"));
-    }
-    Ok(percent_decode_str(text).collect())
+    let error = "a % is not followed by two hexadecimal digits";
+    decode_escapes(text).ok_or_else(|| ApiError::bad_request(error, "write a percent sign as %25"))
 }

@@ -6,8 +6,7 @@
 use std::io;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -20,18 +19,16 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use super::body::GitRequestBody;
 use super::session::PushSession;
 use super::{GitGateway, hook};
+use crate::base::sync::lock;
+use crate::interfaces::http::{QUEUED_BUFFERS, STALL_TIMEOUT};
 use crate::services::volumes::git_setup;
 
-/// A client idle in both directions for this long counts as disconnected.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delay between shutdown steps: closed stdin, SIGTERM, SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 /// Time spent draining the request after git has finished.
 const LINGER: Duration = Duration::from_secs(10);
 /// Size of a read from git.
 const READ_BYTES: usize = 64 << 10;
-/// Number of buffers queued between git and a slow client.
-const QUEUED_BUFFERS: usize = 4;
 
 /// The arguments and resources of a git process.
 pub(super) struct GitInvocation<'a> {
@@ -131,38 +128,19 @@ impl GitProcessGroup {
     }
 }
 
-/// Tracks the time of the last transferred byte.
-#[derive(Clone)]
-struct StallDetector {
-    begin: Instant,
-    last_ms: Arc<AtomicU64>,
-}
+/// Holds the time of the last byte in either direction.
+struct StallDetector(Mutex<Instant>);
 
 impl StallDetector {
-    fn new() -> Self {
-        Self {
-            begin: Instant::now(),
-            last_ms: Arc::default(),
-        }
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
     fn record_progress(&self) {
-        self.last_ms.store(self.now_ms(), Ordering::Relaxed);
+        *lock(&self.0) = Instant::now();
     }
 
     /// Resolves after [`STALL_TIMEOUT`] without progress.
     async fn stalled(&self) {
-        let limit = u64::try_from(STALL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-        loop {
-            let silent = self.now_ms() - self.last_ms.load(Ordering::Relaxed).min(self.now_ms());
-            if silent >= limit {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(limit - silent)).await;
+        let time_left = || STALL_TIMEOUT.checked_sub(lock(&self.0).elapsed());
+        while let Some(left) = time_left() {
+            tokio::time::sleep(left).await;
         }
     }
 }
@@ -174,7 +152,7 @@ async fn drive(
 ) -> io::Result<()> {
     let (stdin, mut stdout) = (group.child.stdin.take(), group.child.stdout.take());
     let done = {
-        let activity = StallDetector::new();
+        let activity = StallDetector(Mutex::new(Instant::now()));
         let feed = feed(input, stdin, &activity);
         let drain = drain(stdout.as_mut(), send, &activity);
         tokio::pin!(feed, drain);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::pkt::{self, PktLine};
+use super::pkt::{self, read_section};
 use crate::control::socket::SocketPath;
 
 /// Environment variable holding the directory of `hook.sock`.
@@ -101,13 +101,11 @@ pub fn pre_receive() -> Result<(), HookError> {
     let updates = lines
         .map(|l| parse_update(&l?))
         .collect::<io::Result<Vec<_>>>();
-    query_node(
-        HookKind::PreReceive,
-        updates.map_err(HookError::Git)?,
-        false,
-        Vec::new(),
-    )
-    .map(drop)
+    let push = HookInput {
+        updates: updates.map_err(HookError::Git)?,
+        ..HookInput::default()
+    };
+    query_node(HookKind::PreReceive, push).map(drop)
 }
 
 /// Runs the `proc-receive` hook (protocol version 1, see githooks(5)).
@@ -118,12 +116,7 @@ pub fn proc_receive() -> Result<(), HookError> {
     let (mut from, mut to) = (io::stdin().lock(), io::stdout().lock());
     let input = read_push(&mut from, &mut to).map_err(HookError::Git)?;
     let names: Vec<String> = input.updates.iter().map(|u| u.2.clone()).collect();
-    let verdicts = match query_node(
-        HookKind::ProcReceive,
-        input.updates,
-        input.atomic,
-        input.options,
-    ) {
+    let verdicts = match query_node(HookKind::ProcReceive, input) {
         Ok(verdicts) => verdicts,
         Err(HookError::Refused(why)) => names.iter().map(|_| Some(why.clone())).collect(),
         Err(other) => return Err(other),
@@ -131,13 +124,15 @@ pub fn proc_receive() -> Result<(), HookError> {
     report(&mut to, &names, &verdicts).map_err(HookError::Git)
 }
 
-struct ProcReceiveInput {
+/// What git tells a hook about a push.
+#[derive(Default)]
+struct HookInput {
     atomic: bool,
     options: Vec<String>,
     updates: Vec<(String, String, String)>,
 }
 
-fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<ProcReceiveInput> {
+fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<HookInput> {
     let hello = read_section(from)?;
     let hello = hello.first().ok_or_else(|| bad("no version"))?;
     let (version, features) = match hello.iter().position(|b| *b == 0) {
@@ -157,7 +152,7 @@ fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<ProcReceiv
     } else {
         Vec::new()
     };
-    Ok(ProcReceiveInput {
+    Ok(HookInput {
         atomic: has("atomic"),
         options: options
             .iter()
@@ -168,18 +163,6 @@ fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<ProcReceiv
             .map(|u| parse_update(u))
             .collect::<io::Result<_>>()?,
     })
-}
-
-/// Reads pkt-lines up to a flush packet.
-fn read_section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
-    let mut lines = Vec::new();
-    loop {
-        match pkt::read(from)? {
-            Some(PktLine::Data(line)) => lines.push(line),
-            Some(PktLine::Flush) => return Ok(lines),
-            None => return Err(bad("unexpected end of input")),
-        }
-    }
 }
 
 fn report(to: &mut impl Write, names: &[String], verdicts: &[Option<String>]) -> io::Result<()> {
@@ -203,21 +186,16 @@ fn report(to: &mut impl Write, names: &[String], verdicts: &[Option<String>]) ->
     pkt::flush(to)
 }
 
-fn query_node(
-    hook: HookKind,
-    updates: Vec<(String, String, String)>,
-    atomic: bool,
-    options: Vec<String>,
-) -> Result<Vec<Option<String>>, HookError> {
+fn query_node(hook: HookKind, input: HookInput) -> Result<Vec<Option<String>>, HookError> {
     let (Some(dir), Ok(push)) = (std::env::var_os(ENV_DIR), std::env::var(ENV_PUSH)) else {
         return Err(HookError::OutsideGateway);
     };
     let request = HookRequest {
         push,
         hook,
-        atomic,
-        options,
-        updates,
+        atomic: input.atomic,
+        options: input.options,
+        updates: input.updates,
         quarantine: std::env::var_os("GIT_QUARANTINE_PATH")
             .and_then(|path| Some(Path::new(&path).file_name()?.to_str()?.to_owned())),
     };

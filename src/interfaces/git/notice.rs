@@ -38,12 +38,8 @@ impl ClientNotice {
                 format_utc(from)
             )
         });
-        let text = cut.unwrap_or_default()
-            + if verdict.brings_pointers {
-                POINTERS
-            } else {
-                ""
-            };
+        let pointers = verdict.brings_pointers.then_some(POINTERS);
+        let text = cut.unwrap_or_default() + pointers.unwrap_or_default();
         Self {
             is_due: !text.is_empty(),
             text: format!("\x02{text}"),

@@ -1,18 +1,15 @@
 //! pkt-lines: four hexadecimal digits of length, then the bytes.
+//!
+//! `gix-packetline` refuses the empty line `0004`, which git accepts. The screening of requests
+//! must split a request exactly as git does.
 
 use std::io::{self, Read, Write};
 
 /// Maximum size of a pkt-line, including the length prefix.
-pub(super) const PKT_BYTES_MAX: usize = 65_520;
+const PKT_BYTES_MAX: usize = 65_520;
 
-/// A decoded pkt-line.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum PktLine {
-    /// `0000`.
-    Flush,
-    /// The payload.
-    Data(Vec<u8>),
-}
+/// The packet that ends a section.
+pub(super) const FLUSH: &[u8] = b"0000";
 
 /// The result of peeking at the first pkt-line of a buffer.
 #[derive(Debug, PartialEq, Eq)]
@@ -57,21 +54,18 @@ fn length(head: &[u8]) -> Option<usize> {
     (n <= PKT_BYTES_MAX).then_some(n)
 }
 
-/// Reads a pkt-line. Returns `None` at the end of the stream.
-pub(super) fn read(from: &mut impl Read) -> io::Result<Option<PktLine>> {
-    let mut head = [0; 4];
-    match from.read(&mut head)? {
-        0 => return Ok(None),
-        n => from.read_exact(head.get_mut(n..).unwrap_or_default())?,
-    }
-    match length(&head) {
-        Some(0) => Ok(Some(PktLine::Flush)),
-        Some(n) if n >= 4 => {
-            let mut data = vec![0; n - 4];
-            from.read_exact(&mut data)?;
-            Ok(Some(PktLine::Data(data)))
-        }
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "not a pkt-line")),
+/// Reads the payloads up to a flush packet.
+pub(super) fn read_section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
+    let (mut lines, mut head) = (Vec::new(), [0; 4]);
+    loop {
+        from.read_exact(&mut head)?;
+        let mut line = match length(&head) {
+            Some(0) => return Ok(lines),
+            Some(n) if n >= 4 => vec![0; n - 4],
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "not a pkt-line")),
+        };
+        from.read_exact(&mut line)?;
+        lines.push(line);
     }
 }
 
@@ -79,10 +73,7 @@ pub(super) fn read(from: &mut impl Read) -> io::Result<Option<PktLine>> {
 pub(super) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
     let n = data.len() + 4;
     if n > PKT_BYTES_MAX {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "too long for a pkt-line",
-        ));
+        return Err(io::Error::other("too long for a pkt-line"));
     }
     write!(to, "{n:04x}")?;
     to.write_all(data)
@@ -90,7 +81,7 @@ pub(super) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
 
 /// Writes `0000`.
 pub(super) fn flush(to: &mut impl Write) -> io::Result<()> {
-    to.write_all(b"0000")?;
+    to.write_all(FLUSH)?;
     to.flush()
 }
 
@@ -105,18 +96,14 @@ mod tests {
         flush(&mut bytes).expect("memory");
         assert_eq!(bytes, b"0008abc\n0000");
         let mut from = bytes.as_slice();
-        assert_eq!(
-            read(&mut from).expect("good"),
-            Some(PktLine::Data(b"abc\n".to_vec()))
-        );
-        assert_eq!(read(&mut from).expect("good"), Some(PktLine::Flush));
-        assert_eq!(read(&mut from).expect("good"), None);
+        assert_eq!(read_section(&mut from).expect("good"), [b"abc\n"]);
+        assert!(from.is_empty());
     }
 
     #[test]
     fn malformed_lines_are_rejected() {
         for bad in [&b"zzzz"[..], b"0003", b"ffff", b"+123", b"00", b"0009ab"] {
-            assert!(read(&mut &*bad).is_err(), "{bad:?}");
+            assert!(read_section(&mut &*bad).is_err(), "{bad:?}");
         }
         assert!(write(&mut Vec::new(), &[0; PKT_BYTES_MAX]).is_err());
     }

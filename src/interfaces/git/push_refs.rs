@@ -12,7 +12,7 @@ use tokio::sync::mpsc::channel;
 
 use super::GitHost;
 use super::child::GitOutput;
-use super::pkt::{self, PktLine};
+use super::{pkt, screen};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 
@@ -30,9 +30,8 @@ pub(super) async fn patch_ref_list(
     while let Some(piece) = output.recv().await {
         list.extend_from_slice(&piece?);
     }
-    let (mut rest, mut out) = (list.as_slice(), Vec::new());
-    let (mut lines, mut capabilities) = (Vec::new(), None);
-    while let Some(PktLine::Data(data)) = pkt::read(&mut rest)? {
+    let (mut out, mut lines, mut capabilities) = (Vec::new(), Vec::new(), None);
+    for data in pkt::read_section(&mut list.as_slice())? {
         let text = String::from_utf8_lossy(data.strip_suffix(b"\n").unwrap_or(&data));
         let (line, after) = text.split_at(text.find('\0').unwrap_or(text.len()));
         if line.starts_with("version ") {
@@ -65,13 +64,9 @@ fn name_in(line: &str) -> &str {
 }
 
 /// Summarizes a request to `git upload-pack`. Returns `None` if the request wants no objects.
-pub(super) fn parse_fetch(mut request: &[u8]) -> Option<FetchReport> {
+pub(super) fn parse_fetch(request: &[u8]) -> Option<FetchReport> {
     let mut report = FetchReport::default();
-    while let Some(prefix) = request.get(..4) {
-        let length = usize::from_str_radix(std::str::from_utf8(prefix).ok()?, 16).ok()?;
-        let (packet, rest) = request.split_at_checked(length.max(4))?;
-        request = rest;
-        let line = packet.get(4..)?;
+    for (_, line) in screen::lines(request) {
         let id_after = |key: &[u8]| Oid::from_hex(line.strip_prefix(key)?.get(..40)?).ok();
         report.wants.extend(id_after(b"want "));
         report.haves.extend(id_after(b"have "));

@@ -14,7 +14,7 @@ pub(super) const SHA256_REFUSAL: &str = "cellfs volumes use SHA-1 object ids, an
      convert it with `git fast-export --all | git -C SHA1-REPOSITORY fast-import`";
 
 /// Returns each data line with its offset. Like git, stops at the first malformed line.
-fn lines(request: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+pub(super) fn lines(request: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut offset = 0;
     std::iter::from_fn(move || {
         loop {

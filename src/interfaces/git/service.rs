@@ -9,19 +9,17 @@ use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::body::GitRequestBody;
 use super::child::{self, GitInvocation, GitOutput};
 use super::notice::ClientNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
-use super::slots::ProcessPool;
 use super::{GitGateway, GitRefusal, PushAdmission, pkt, push_refs};
 use crate::base::access::AccessRights;
 use crate::base::id::VolumeName;
 use crate::interfaces::http::{
-    ResponseBody, build_response, request_token, stream, text, unauthorized, with_allow,
+    ResponseBody, request_token, set_header, stream, text, unauthorized, with_allow,
 };
 
 /// The part of a request that is read before the request gets a process slot.
@@ -69,21 +67,9 @@ struct GitRoute {
 }
 
 type GitErrorResponse = Box<Response<ResponseBody>>;
+type GitResponse = Result<Response<ResponseBody>, GitErrorResponse>;
 
-pub(super) async fn call(
-    gateway: &GitGateway,
-    request: Request<Incoming>,
-) -> Response<ResponseBody> {
-    match serve(gateway, request).await {
-        Ok(r) => r,
-        Err(r) => *r,
-    }
-}
-
-async fn serve(
-    gateway: &GitGateway,
-    request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
+pub(super) async fn serve(gateway: &GitGateway, request: Request<Incoming>) -> GitResponse {
     let query = request.uri().query().unwrap_or("");
     let target = parse_route(request.method(), request.uri().path(), query)?;
     let token = request_token(request.headers()).ok_or_else(|| Box::new(unauthorized()))?;
@@ -96,12 +82,8 @@ async fn serve(
 }
 
 fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, GitErrorResponse> {
-    let not_found = || {
-        error_response(
-            StatusCode::NOT_FOUND,
-            "not found: git repositories are at /VOLUME.git\n",
-        )
-    };
+    let hint = "not found: git repositories are at /VOLUME.git\n";
+    let not_found = || error_response(StatusCode::NOT_FOUND, hint);
     let (volume, rest) = path
         .strip_prefix('/')
         .and_then(|p| p.split_once(".git/"))
@@ -125,10 +107,8 @@ fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, Git
     };
     if !wanted.split(", ").any(|allowed| method == allowed) {
         let why = format!("method not allowed: use {wanted}\n");
-        return Err(Box::new(with_allow(
-            text(StatusCode::METHOD_NOT_ALLOWED, why),
-            wanted,
-        )));
+        let refusal = text(StatusCode::METHOD_NOT_ALLOWED, why);
+        return Err(Box::new(with_allow(refusal, wanted)));
     }
     Ok(GitRoute {
         volume,
@@ -158,53 +138,41 @@ async fn info_refs(
     gateway: &GitGateway,
     request: &Request<Incoming>,
     target: GitRoute,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
+) -> GitResponse {
     let protocol = protocol(request.headers(), target.service);
     let v2 = is_v2(protocol);
-    let repo = match (
-        gateway.host.repo(&target.volume, false).await,
-        target.service,
-    ) {
-        (Err(GitRefusal::NotFound(_)), GitService::ReceivePack) => gateway.empty.clone(),
-        (other, _) => other.map_err(|r| refusal_response(&r))?,
+    let is_push = target.service == GitService::ReceivePack;
+    let repo = match gateway.host.repo(&target.volume, false).await {
+        Err(GitRefusal::NotFound(_)) if is_push => gateway.empty.clone(),
+        found => found?,
     };
     if target.service == GitService::UploadPack && !v2 {
-        publish_main(gateway, &target.volume).await?;
+        gateway.host.publish_main(&target.volume).await?;
     }
-    let shown = match target.service {
-        GitService::ReceivePack => gateway.host.advertise_for_push(&target.volume).await,
-        _ => Ok(None),
+    let shown = match is_push {
+        true => gateway.host.advertise_for_push(&target.volume).await?,
+        false => None,
     };
-    let shown = shown.map_err(|r| refusal_response(&r))?;
+    let name = target.service.name();
     let run = GitInvocation {
-        args: &[
-            target.service.name(),
-            "--stateless-rpc",
-            "--http-backend-info-refs",
-        ],
+        args: &[name, "--stateless-rpc", "--http-backend-info-refs"],
         repo: &repo,
         protocol,
         push: None,
-        permit: acquire_permit(&gateway.listings).await?,
+        permit: gateway.listings.acquire().await?,
     };
-    let mut output = child::start(run, None).map_err(|e| git_failure_response(&e))?;
+    let mut output = child::start(run, None).map_err(git_failed)?;
     let mut head = BytesMut::new();
     if !v2 {
-        let line = format!("# service=git-{}\n", target.service.name());
-        head.put_slice(format!("{:04x}{line}0000", line.len() + 4).as_bytes());
+        head.put_slice(pkt::line(&format!("# service=git-{name}\n")).as_bytes());
+        head.put_slice(pkt::FLUSH);
     }
     if let Some(shown) = shown {
         let list = push_refs::patch_ref_list(&mut output, &shown).await;
-        head.put_slice(&list.map_err(|e| git_failure_response(&e))?);
+        head.put_slice(&list.map_err(git_failed)?);
     }
-    respond(
-        output,
-        head.freeze(),
-        target.service,
-        "advertisement",
-        ClientNotice::default(),
-    )
-    .await
+    let kind = (target.service, "advertisement");
+    respond(output, head.freeze(), kind, ClientNotice::default()).await
 }
 
 /// Runs upload-pack or receive-pack for a POST request.
@@ -214,15 +182,11 @@ async fn run_service(
     target: GitRoute,
     token: String,
     rights: AccessRights,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
+) -> GitResponse {
     let kind = format!("application/x-git-{}-request", target.service.name());
     let (head, body) = request.into_parts();
-    if head
-        .headers
-        .get(header::CONTENT_TYPE)
-        .map(HeaderValue::as_bytes)
-        != Some(kind.as_bytes())
-    {
+    let given = head.headers.get(header::CONTENT_TYPE);
+    if given.is_none_or(|given| *given != kind) {
         let why = format!("unsupported content type: use {kind}\n");
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
@@ -250,41 +214,25 @@ async fn upload_pack(
     mut input: GitRequestBody,
     protocol: Option<&str>,
     rights: AccessRights,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
-    let repo = gateway
-        .host
-        .repo(volume, false)
-        .await
-        .map_err(|r| refusal_response(&r))?;
+) -> GitResponse {
+    let repo = gateway.host.repo(volume, false).await?;
     let lists_refs = screen::lists_refs(peek(&mut input, PREFIX_BYTES).await?) && is_v2(protocol);
-    if lists_refs {
-        publish_main(gateway, volume).await?;
-    }
-    let permit = acquire_permit(if lists_refs {
-        &gateway.listings
+    let permit = if lists_refs {
+        gateway.host.publish_main(volume).await?;
+        gateway.listings.acquire().await?
     } else {
-        &gateway.fetches
-    })
-    .await?;
+        gateway.fetches.acquire().await?
+    };
     let request = whole_request(&mut input).await?;
     if screen::uses_sha256(request) {
         return Err(git_error(GitService::UploadPack, screen::SHA256_REFUSAL));
     }
     let fetch = UploadPackRequest::parse(request);
-    let verdict = gateway
-        .host
-        .screen_fetch(volume, fetch.clone())
-        .await
-        .map_err(|r| refusal_response(&r))?;
-    if let Some(id) = fetch
-        .wants
-        .iter()
-        .find(|id| verdict.unexported.contains(*id))
-    {
-        return Err(git_error(
-            GitService::UploadPack,
-            &format!("upload-pack: not our ref {id}"),
-        ));
+    let verdict = gateway.host.screen_fetch(volume, fetch.clone()).await?;
+    let mut wants = fetch.wants.iter();
+    if let Some(id) = wants.find(|id| verdict.unexported.contains(*id)) {
+        let why = format!("upload-pack: not our ref {id}");
+        return Err(git_error(GitService::UploadPack, &why));
     }
     let report = push_refs::parse_fetch(request).filter(|_| rights >= AccessRights::Write);
     screen::mask_haves(request, &verdict.unexported);
@@ -295,18 +243,12 @@ async fn upload_pack(
         push: None,
         permit,
     };
-    let mut output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
+    let mut output = child::start(run, Some(input)).map_err(git_failed)?;
     if let Some(report) = report {
         output = push_refs::report_fetch(output, gateway.host.clone(), volume.clone(), report);
     }
-    respond(
-        output,
-        Bytes::new(),
-        GitService::UploadPack,
-        "result",
-        ClientNotice::new(&verdict),
-    )
-    .await
+    let kind = (GitService::UploadPack, "result");
+    respond(output, Bytes::new(), kind, ClientNotice::new(&verdict)).await
 }
 
 /// Receives a push, which creates the volume if necessary.
@@ -316,22 +258,18 @@ async fn receive_pack(
     token: String,
     mut input: GitRequestBody,
     protocol: Option<&str>,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
-    let start = peek(&mut input, b"0000".len() + 1).await?;
+) -> GitResponse {
+    let start = peek(&mut input, pkt::FLUSH.len() + 1).await?;
     if screen::uses_sha256(start) {
         return Err(git_error(GitService::ReceivePack, screen::SHA256_REFUSAL));
     }
     // Before a large push, git probes authorization with a lone flush packet.
-    let is_probe = &*start == b"0000";
+    let is_probe = &*start == pkt::FLUSH;
     let repo = match is_probe {
         true => gateway.empty.clone(),
-        false => gateway
-            .host
-            .repo(&volume, true)
-            .await
-            .map_err(|r| refusal_response(&r))?,
+        false => gateway.host.repo(&volume, true).await?,
     };
-    let permit = acquire_permit(&gateway.pushes).await?;
+    let permit = gateway.pushes.acquire().await?;
     let admission = match is_probe {
         true => PushAdmission::default(),
         false => admit_push(gateway, &volume, &mut input).await?,
@@ -343,10 +281,7 @@ async fn receive_pack(
         repo: repo.clone(),
         ref_count: None,
     };
-    let session = gateway
-        .sessions
-        .begin(push)
-        .map_err(|e| git_failure_response(&e))?;
+    let session = gateway.sessions.begin(push).map_err(git_failed)?;
     let run = GitInvocation {
         args: &["receive-pack", "--stateless-rpc"],
         repo: &repo,
@@ -354,15 +289,9 @@ async fn receive_pack(
         push: Some((gateway, session)),
         permit,
     };
-    let output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
-    respond(
-        output,
-        Bytes::new(),
-        GitService::ReceivePack,
-        "result",
-        ClientNotice::for_push(),
-    )
-    .await
+    let output = child::start(run, Some(input)).map_err(git_failed)?;
+    let kind = (GitService::ReceivePack, "result");
+    respond(output, Bytes::new(), kind, ClientNotice::for_push()).await
 }
 
 /// Asks the host for its terms. If the host takes the client's `shallow` lines, git must not see
@@ -383,8 +312,7 @@ async fn admit_push(
         shallow.extend(more);
         length += bytes;
     }
-    let admission = gateway.host.begin_push(volume, shallow).await;
-    let admission = admission.map_err(|r| refusal_response(&r))?;
+    let admission = gateway.host.begin_push(volume, shallow).await?;
     input.skip(if admission.accepts_shallow { length } else { 0 });
     Ok(admission)
 }
@@ -394,45 +322,31 @@ async fn upload_archive(
     gateway: &GitGateway,
     volume: &VolumeName,
     mut input: GitRequestBody,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
-    let repo = gateway
-        .host
-        .repo(volume, false)
-        .await
-        .map_err(|r| refusal_response(&r))?;
+) -> GitResponse {
+    let repo = gateway.host.repo(volume, false).await?;
     if screen::archives_hidden_ref(whole_request(&mut input).await?) {
         let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
         return Err(git_error(GitService::UploadArchive, why));
     }
-    publish_main(gateway, volume).await?;
+    gateway.host.publish_main(volume).await?;
     let run = GitInvocation {
         args: &["upload-archive"],
         repo: &repo,
         protocol: None,
         push: None,
-        permit: acquire_permit(&gateway.fetches).await?,
+        permit: gateway.fetches.acquire().await?,
     };
-    let output = child::start(run, Some(input)).map_err(|e| git_failure_response(&e))?;
-    respond(
-        output,
-        Bytes::new(),
-        GitService::UploadArchive,
-        "result",
-        ClientNotice::default(),
-    )
-    .await
+    let output = child::start(run, Some(input)).map_err(git_failed)?;
+    let kind = (GitService::UploadArchive, "result");
+    respond(output, Bytes::new(), kind, ClientNotice::default()).await
 }
 
 async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], GitErrorResponse> {
-    tokio::time::timeout(WAIT_TIMEOUT, input.peek(length))
-        .await
-        .map_err(|_| {
-            error_response(
-                StatusCode::REQUEST_TIMEOUT,
-                "the request did not arrive in time\n",
-            )
-        })?
-        .map_err(|e| error_response(StatusCode::BAD_REQUEST, format!("{e}\n")))
+    let Ok(peeked) = tokio::time::timeout(WAIT_TIMEOUT, input.peek(length)).await else {
+        let why = "the request did not arrive in time\n";
+        return Err(error_response(StatusCode::REQUEST_TIMEOUT, why));
+    };
+    peeked.map_err(|e| error_response(StatusCode::BAD_REQUEST, format!("{e}\n")))
 }
 
 async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitErrorResponse> {
@@ -448,25 +362,10 @@ async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitError
 
 /// Refuses within git's protocol. git does not show the body of an HTTP error to a POST.
 fn git_error(service: GitService, why: &str) -> GitErrorResponse {
-    let kind = match service {
-        GitService::UploadPack => "application/x-git-upload-pack-result",
-        GitService::ReceivePack => "application/x-git-receive-pack-result",
-        GitService::UploadArchive => "application/x-git-upload-archive-result",
-    };
-    Box::new(build_response(
-        StatusCode::OK,
-        kind,
-        pkt::line(&format!("ERR {why}")),
-    ))
-}
-
-async fn publish_main(gateway: &GitGateway, volume: &VolumeName) -> Result<(), GitErrorResponse> {
-    let done = gateway.host.publish_main(volume).await;
-    done.map_err(|r| refusal_response(&r))
-}
-
-async fn acquire_permit(pool: &ProcessPool) -> Result<OwnedSemaphorePermit, GitErrorResponse> {
-    pool.acquire().await.map_err(|r| refusal_response(&r))
+    let kind = format!("application/x-git-{}-result", service.name());
+    let mut response = text(StatusCode::OK, pkt::line(&format!("ERR {why}")));
+    set_header(&mut response, header::CONTENT_TYPE, kind);
+    Box::new(response)
 }
 
 /// Returns the `Git-Protocol` header if well formed. receive-pack has no version 2.
@@ -482,10 +381,8 @@ fn is_v2(protocol: Option<&str>) -> bool {
 }
 
 fn gzip(headers: &HeaderMap) -> Result<bool, GitErrorResponse> {
-    match headers
-        .get(header::CONTENT_ENCODING)
-        .map(HeaderValue::as_bytes)
-    {
+    let encoding = headers.get(header::CONTENT_ENCODING);
+    match encoding.map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(false),
         Some(b"gzip" | b"x-gzip") => Ok(true),
         Some(_) => Err(error_response(
@@ -499,13 +396,12 @@ fn gzip(headers: &HeaderMap) -> Result<bool, GitErrorResponse> {
 async fn respond(
     mut output: GitOutput,
     head: Bytes,
-    service: GitService,
-    what: &str,
+    (service, what): (GitService, &str),
     mut notice: ClientNotice,
-) -> Result<Response<ResponseBody>, GitErrorResponse> {
+) -> GitResponse {
     let first = match output.recv().await {
         Some(Ok(data)) => data,
-        Some(Err(e)) => return Err(git_failure_response(&e)),
+        Some(Err(e)) => return Err(git_failed(e)),
         None => Bytes::new(),
     };
     let rest = futures::stream::unfold(output, |mut output| async move {
@@ -519,20 +415,11 @@ async fn respond(
     let body = stream(pieces.map(move |data| Ok(notice.filter(data?))));
     let mut r = Response::new(body);
     let kind = format!("application/x-git-{}-{what}", service.name());
-    let h = r.headers_mut();
-    if let Ok(kind) = kind.parse() {
-        h.insert(header::CONTENT_TYPE, kind);
-    }
-    for (name, value) in [
-        (header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT"),
-        (header::PRAGMA, "no-cache"),
-        (
-            header::CACHE_CONTROL,
-            "no-cache, max-age=0, must-revalidate",
-        ),
-    ] {
-        h.insert(name, HeaderValue::from_static(value));
-    }
+    set_header(&mut r, header::CONTENT_TYPE, kind);
+    set_header(&mut r, header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT");
+    set_header(&mut r, header::PRAGMA, "no-cache");
+    let caching = "no-cache, max-age=0, must-revalidate";
+    set_header(&mut r, header::CACHE_CONTROL, caching);
     Ok(r)
 }
 
@@ -540,25 +427,25 @@ fn error_response(status: StatusCode, why: impl Into<String>) -> GitErrorRespons
     Box::new(text(status, why))
 }
 
-fn git_failure_response(e: &io::Error) -> GitErrorResponse {
+fn git_failed(e: io::Error) -> GitErrorResponse {
     tracing::warn!(error = %e, "git failed");
     let why = format!("git failed on this node: {e}\n");
     error_response(StatusCode::INTERNAL_SERVER_ERROR, why)
 }
 
-fn refusal_response(refusal: &GitRefusal) -> GitErrorResponse {
-    let status = match refusal {
-        GitRefusal::NotFound(_) => StatusCode::NOT_FOUND,
-        GitRefusal::Refused(_) => StatusCode::FORBIDDEN,
-        GitRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
-        GitRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    let mut r = text(status, format!("{refusal}\n"));
-    if status == StatusCode::TOO_MANY_REQUESTS {
-        r.headers_mut()
-            .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+impl From<GitRefusal> for GitErrorResponse {
+    fn from(refusal: GitRefusal) -> Self {
+        let status = match refusal {
+            GitRefusal::NotFound(_) => StatusCode::NOT_FOUND,
+            GitRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
+            GitRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let mut response = error_response(status, format!("{refusal}\n"));
+        if status == StatusCode::TOO_MANY_REQUESTS {
+            set_header(&mut response, header::RETRY_AFTER, 5);
+        }
+        response
     }
-    Box::new(r)
 }
 
 #[cfg(test)]

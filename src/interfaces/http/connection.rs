@@ -66,6 +66,15 @@ pub(super) async fn serve(
     }
 }
 
+/// Returns the settings of a server, which bound the time and size of a request's head.
+pub(crate) fn server_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    (builder.timer(TokioTimer::new()))
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX);
+    builder
+}
+
 async fn http<S>(stream: S, peer: HttpPeer, site: Arc<HttpSite>, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -74,11 +83,8 @@ where
         let site = Arc::clone(&site);
         async move { Ok::<_, Infallible>(route(request, peer, &site).await) }
     });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(CountingStream(stream)), service);
+    let stream = TokioIo::new(CountingStream(stream));
+    let connection = server_builder().serve_connection(stream, service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {
         ended = &mut connection => ended,

@@ -1,4 +1,4 @@
-//! Streams content from a blocking reader to a client, and discards the bodies of refused requests.
+//! Streams content from a blocking reader to a client, and reads or discards the bodies of requests.
 //!
 //! Invariant: a download holds a few buffers, and no thread while the client is slow. While the
 //! content is slow, the client gets a byte every few seconds, because many clients give up after 30 s.
@@ -15,11 +15,12 @@ use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{Instant, timeout};
 
 use super::reply::{ResponseBody, stream};
+use crate::base::content::ContentReader;
 
 /// A client idle for this long counts as disconnected.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of buffers queued between disk and network.
-pub const QUEUED_BUFFERS: usize = 4;
+pub(crate) const QUEUED_BUFFERS: usize = 4;
 /// A buffer waits this long for the next one, before all but its last bytes are sent.
 const PROMPT_READ_TIME: Duration = Duration::from_millis(20);
 /// Those last bytes are sent one by one while the next read lasts.
@@ -29,25 +30,8 @@ const RESERVE_INTERVAL: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(120);
 const LINGER_BYTES: u64 = 64 << 20;
 
-/// A blocking reader for the content of a file or object.
-pub trait ContentReader: Send {
-    /// Returns the size in bytes.
-    fn len(&self) -> u64;
-
-    /// Returns whether the content is empty.
-    fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Reads 1 to `max_len` bytes at offset `at`. The offset must be below the length.
-    ///
-    /// # Errors
-    /// Fails on I/O errors. Earlier reads remain valid.
-    fn read(&mut self, at: u64, max_len: usize) -> io::Result<Bytes>;
-}
-
 /// Returns a body with the bytes in `range`. `slot` is released when the reading ends.
-pub fn stream_range(
+pub(crate) fn stream_range(
     source: Box<dyn ContentReader>,
     range: Range<u64>,
     buffer_bytes: usize,
@@ -116,9 +100,19 @@ async fn send_range(
     deliver(unsent).await.map(drop)
 }
 
+/// Returns the next buffer of a request's body, or `None` at the end.
+///
+/// # Errors
+/// Fails if the connection breaks, and with `TimedOut` if the client stalls.
+pub(crate) async fn next_buffer(body: &mut Incoming) -> io::Result<Option<Bytes>> {
+    let frame = timeout(STALL_TIMEOUT, body.frame()).await?;
+    let frame = frame.transpose().map_err(io::Error::other)?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
 /// Drains a rejected upload for a limited time. A client still sending would miss the error if the
 /// connection closed.
-pub async fn drain_body(mut body: Incoming) {
+pub(crate) async fn drain_body(mut body: Incoming) {
     let end = Instant::now() + LINGER;
     let mut left = LINGER_BYTES;
     while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(end, body.frame()).await {

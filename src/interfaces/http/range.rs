@@ -1,11 +1,17 @@
-//! Parses `Range` headers (RFC 9110). Supports only single ranges.
+//! Conditions and ranges of requests for content (RFC 9110). Supports only single ranges.
 
-use hyper::Method;
-use hyper::header::{self, HeaderMap};
+use std::ops::Range;
+use std::time::UNIX_EPOCH;
+
+use hyper::header::{self, HeaderMap, HeaderName};
+use hyper::{Method, Response, StatusCode};
+
+use super::reply::{ResponseBody, set_header};
+use crate::base::precondition::RequestConditions;
 
 /// The part of an object to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestedRange {
+pub(crate) enum RequestedRange {
     /// The whole object: the header is absent or unsupported.
     All,
     /// Start offset and exclusive end offset.
@@ -14,9 +20,52 @@ pub enum RequestedRange {
     Unsatisfiable,
 }
 
+impl RequestedRange {
+    /// Returns the bytes to send of content with `len` bytes.
+    pub(crate) fn bytes(self, len: u64) -> Option<Range<u64>> {
+        match self {
+            Self::All => Some(0..len),
+            Self::Part(from, to) => Some(from..to),
+            Self::Unsatisfiable => None,
+        }
+    }
+
+    /// Gives a response the status and the `Content-Range` of a range.
+    pub(crate) fn describe(self, response: &mut Response<ResponseBody>, len: u64) {
+        let (status, part) = match self {
+            Self::All => return,
+            Self::Part(from, to) => (StatusCode::PARTIAL_CONTENT, format!("{from}-{}", to - 1)),
+            Self::Unsatisfiable => (StatusCode::RANGE_NOT_SATISFIABLE, "*".to_owned()),
+        };
+        *response.status_mut() = status;
+        let value = format_args!("bytes {part}/{len}");
+        set_header(response, header::CONTENT_RANGE, value);
+    }
+}
+
+/// Reads the conditional headers. A malformed date is ignored, as RFC 9110 demands.
+pub(crate) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
+    let tags = |name: HeaderName| {
+        let values = headers.get_all(&name).iter();
+        let lists = values.map(|value| value.to_str().unwrap_or_default());
+        let tags = lists.flat_map(|list| list.split(','));
+        let tags = tags.map(|tag| tag.trim().replace('"', ""));
+        headers.contains_key(&name).then(|| tags.collect())
+    };
+    let seconds = |name: HeaderName| {
+        let time = httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()?;
+        i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_secs()).ok()
+    };
+    RequestConditions {
+        if_match: tags(header::IF_MATCH),
+        if_none_match: tags(header::IF_NONE_MATCH),
+        unmodified_since: seconds(header::IF_UNMODIFIED_SINCE),
+        modified_since: seconds(header::IF_MODIFIED_SINCE),
+    }
+}
+
 /// Returns the requested range, or the whole object if `If-Range` does not match the quoted `tag`.
-#[must_use]
-pub fn requested_range(
+pub(crate) fn requested_range(
     (method, headers): (&Method, &HeaderMap),
     tag: &str,
     len: u64,

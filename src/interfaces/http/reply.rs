@@ -1,5 +1,6 @@
-//! HTTP response builders and the parsing of credentials.
+//! Builds HTTP responses, and parses credentials and percent escapes.
 
+use std::fmt::Display;
 use std::io;
 
 use bytes::Bytes;
@@ -8,73 +9,75 @@ use futures::Stream;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
-use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 
 /// Maximum length of a client's display name.
 const NAME_BYTES_MAX: usize = 100;
 
+/// The challenge that makes git and git-lfs send their credentials.
+pub(crate) const BASIC_CHALLENGE: &str = "Basic realm=\"cellfs\", charset=\"UTF-8\"";
+
 /// A buffered or streamed response body.
 pub type ResponseBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Builds a buffered body.
-pub(super) fn full(bytes: impl Into<Bytes>) -> ResponseBody {
-    Full::new(bytes.into())
-        .map_err(|never| match never {})
-        .boxed_unsync()
-}
-
 /// Builds a streamed body. A stream error aborts the connection.
-pub fn stream(buffers: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> ResponseBody {
+pub(crate) fn stream(
+    buffers: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+) -> ResponseBody {
     use futures::StreamExt;
     StreamBody::new(buffers.map(|p| p.map(Frame::data))).boxed_unsync()
 }
 
 /// Builds a plain text response.
-pub fn text(status: StatusCode, body: impl Into<String>) -> Response<ResponseBody> {
+pub(crate) fn text(status: StatusCode, body: impl Into<String>) -> Response<ResponseBody> {
     build_response(status, "text/plain; charset=utf-8", body.into())
 }
 
 /// Builds a JSON response.
-#[must_use]
-pub fn json(value: &serde_json::Value) -> Response<ResponseBody> {
+pub(crate) fn json(value: &serde_json::Value) -> Response<ResponseBody> {
     build_response(StatusCode::OK, "application/json", format!("{value}\n"))
 }
 
 /// Builds a 401 response with a Basic challenge.
-#[must_use]
-pub fn unauthorized() -> Response<ResponseBody> {
+pub(crate) fn unauthorized() -> Response<ResponseBody> {
     let mut r = text(
         StatusCode::UNAUTHORIZED,
         "a token is needed, and must not be expired or revoked: `cellfs token create NAME` on a \
          node prints one, and `cellfs url` prints a URL that carries one\n",
     );
-    r.headers_mut().insert(
-        header::WWW_AUTHENTICATE,
-        HeaderValue::from_static("Basic realm=\"cellfs\", charset=\"UTF-8\""),
-    );
+    set_header(&mut r, header::WWW_AUTHENTICATE, BASIC_CHALLENGE);
     r
 }
 
+/// Sets a header, unless the value is not valid in a header.
+pub(crate) fn set_header(
+    response: &mut Response<ResponseBody>,
+    name: HeaderName,
+    value: impl Display,
+) {
+    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
+        response.headers_mut().insert(name, value);
+    }
+}
+
 /// Adds the `Allow` header that a 405 response must have.
-#[must_use]
-pub fn with_allow(
+pub(crate) fn with_allow(
     mut response: Response<ResponseBody>,
-    methods: &'static str,
+    methods: &str,
 ) -> Response<ResponseBody> {
-    response
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static(methods));
+    set_header(&mut response, header::ALLOW, methods);
     response
 }
 
 /// Builds a response with the media type `kind`.
-pub fn build_response(
+pub(crate) fn build_response(
     status: StatusCode,
     kind: &'static str,
     body: impl Into<Bytes>,
 ) -> Response<ResponseBody> {
-    let mut r = Response::new(full(body));
+    let body = Full::new(body.into()).map_err(|never| match never {});
+    let mut r = Response::new(body.boxed_unsync());
     *r.status_mut() = status;
     let h = r.headers_mut();
     h.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -84,16 +87,15 @@ pub fn build_response(
 
 /// The credentials of an `Authorization` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpCredentials {
+pub(crate) struct HttpCredentials {
     /// The display name `NAME` of a Basic user `cell+NAME`.
-    pub name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The Bearer token or the Basic password.
-    pub token: String,
+    pub(crate) token: String,
 }
 
 /// Parses a Bearer token, or Basic credentials of any user. Only the token determines access.
-#[must_use]
-pub fn parse_credentials(headers: &HeaderMap) -> Option<HttpCredentials> {
+pub(crate) fn parse_credentials(headers: &HeaderMap) -> Option<HttpCredentials> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, rest) = value.split_once(' ')?;
     let (name, token) = if scheme.eq_ignore_ascii_case("bearer") {
@@ -119,9 +121,16 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Returns the token parsed by [`parse_credentials`].
-#[must_use]
-pub fn request_token(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn request_token(headers: &HeaderMap) -> Option<String> {
     parse_credentials(headers).map(|credentials| credentials.token)
+}
+
+/// Decodes percent escapes. A malformed escape gives `None`, because a guess could name another file.
+pub(crate) fn decode_escapes(text: &str) -> Option<Vec<u8>> {
+    let is_hex = |digits: &[u8; 2]| digits.iter().all(u8::is_ascii_hexdigit);
+    let mut escapes = text.split('%').skip(1);
+    let is_valid = escapes.all(|rest| rest.as_bytes().first_chunk().is_some_and(is_hex));
+    is_valid.then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

@@ -6,11 +6,13 @@ use hyper::{Request, StatusCode, header};
 use super::route::LfsCaller;
 use super::wire::{
     LfsAction, LfsActions, LfsBatchRequest, LfsBatchResponse, LfsErrorResponse, LfsHandlerResult,
-    LfsObjectError, LfsObjectResult, LfsObjectSpec, error_response, json, read_json_body,
-    refusal_response, status,
+    LfsObjectError, LfsObjectResult, LfsObjectSpec, error_response, json, read_json_body, status,
 };
-use super::{BATCH_OBJECTS_MAX, LfsGateway, LfsId, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX};
+use super::{
+    BATCH_OBJECTS_MAX, EMPTY_ID, LfsGateway, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id,
+};
 use crate::base::id::VolumeName;
+use crate::storage::chunk::Sha256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LfsOperation {
@@ -42,7 +44,7 @@ pub(super) async fn handle(
         .iter()
         .map(|o| check(o, is_sha256, operation))
         .collect();
-    let ids: Vec<LfsId> = checked.iter().flatten().map(|(id, _)| *id).collect();
+    let ids: Vec<Sha256> = checked.iter().flatten().map(|(id, _)| *id).collect();
     let presence = match operation {
         LfsOperation::Upload => gateway.host.presence(volume, ids.clone(), true).await,
         LfsOperation::Download => gateway.host.downloadable(volume, ids.clone()).await,
@@ -52,7 +54,7 @@ pub(super) async fn handle(
         Err(LfsRefusal::NotFound(_)) if operation == LfsOperation::Upload => {
             vec![LfsPresence::Absent; ids.len()]
         }
-        done => done.map_err(|r| refusal_response(&r))?,
+        done => done?,
     };
     let mut presence = presence.into_iter();
     let mut objects = Vec::with_capacity(batch.objects.len());
@@ -120,13 +122,13 @@ fn check(
     requested: &LfsObjectSpec,
     is_sha256: bool,
     operation: LfsOperation,
-) -> Result<(LfsId, u64), LfsObjectError> {
+) -> Result<(Sha256, u64), LfsObjectError> {
     if !is_sha256 {
         let why = "only the sha256 hash algorithm is supported";
         return Err(object_error(StatusCode::CONFLICT, why));
     }
     let invalid = |why: String| object_error(StatusCode::UNPROCESSABLE_ENTITY, why);
-    let id: LfsId = requested.oid.parse().map_err(|e| invalid(format!("{e}")))?;
+    let id = parse_id(&requested.oid).map_err(|e| invalid(format!("{e}")))?;
     let size = u64::try_from(requested.size)
         .map_err(|_| invalid(format!("invalid object size {}", requested.size)))?;
     if operation == LfsOperation::Upload && size > OBJECT_BYTES_MAX {
@@ -138,15 +140,14 @@ fn check(
 
 fn actions(
     operation: LfsOperation,
-    id: LfsId,
+    id: Sha256,
     size: u64,
     availability: LfsPresence,
     action: impl Fn(&str) -> LfsAction,
 ) -> Result<Option<LfsActions>, LfsObjectError> {
-    let availability = if id == LfsId::EMPTY {
-        LfsPresence::Complete(0)
-    } else {
-        availability
+    let availability = match id {
+        EMPTY_ID => LfsPresence::Complete(0),
+        _ => availability,
     };
     if let LfsPresence::Complete(len) | LfsPresence::Partial(len) | LfsPresence::Fetchable(len) =
         availability

@@ -1,8 +1,6 @@
 //! The git-lfs locking API. Read rights allow listing, write rights locking, and admin rights
 //! breaking the locks of others. Locks are advisory: the git-lfs client checks them before a push.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, Uri};
 use serde::Deserialize;
@@ -12,11 +10,12 @@ use super::locks::{LfsLock, LfsLockError, LfsLockPage, LfsLockTable};
 use super::route::LfsCaller;
 use super::wire::{
     self, LfsErrorResponse, LfsHandlerResult, error_response, io_refusal, read_json_body,
-    refusal_response,
 };
 use super::{LOCKS_LISTED_MAX, LfsGateway, LfsRefusal};
 use crate::base::access::AccessRights;
+use crate::base::clock;
 use crate::base::id::VolumeName;
+use crate::interfaces::http::decode_escapes;
 
 /// Number of locks per page if the request sets no limit.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -56,13 +55,11 @@ pub(super) async fn lock(
     let params: LfsLockRequest = read_json_body(request).await?;
     let owner = caller.name.clone();
     let done = with_locks(gateway, volume, move |locks| {
-        locks.lock(&params.path, &owner, now())
+        locks.lock(&params.path, &owner, clock::now_ns() / 1_000_000_000)
     });
     let (id, lock) = done.await?;
-    Ok(wire::json(
-        StatusCode::CREATED,
-        &json!({ "lock": lock.to_api_json(id) }),
-    ))
+    let response = json!({ "lock": lock.to_api_json(id) });
+    Ok(wire::json(StatusCode::CREATED, &response))
 }
 
 pub(super) async fn unlock(
@@ -85,10 +82,8 @@ pub(super) async fn unlock(
         let why = format!("breaking the lock of {owner} needs a token with --rights admin");
         error_response(StatusCode::FORBIDDEN, why)
     })?;
-    Ok(wire::json(
-        StatusCode::OK,
-        &json!({ "lock": lock.to_api_json(id) }),
-    ))
+    let response = json!({ "lock": lock.to_api_json(id) });
+    Ok(wire::json(StatusCode::OK, &response))
 }
 
 pub(super) async fn list(gateway: &LfsGateway, uri: &Uri, volume: &VolumeName) -> LfsHandlerResult {
@@ -139,13 +134,10 @@ async fn with_locks<T: Send + 'static>(
     volume: &VolumeName,
     work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError> + Send + 'static,
 ) -> Result<T, LfsErrorResponse> {
-    let state = gateway.volume_state(volume, false).await;
-    let state = state.map_err(|r| refusal_response(&r))?;
+    let state = gateway.volume_state(volume, false).await?;
     let done = tokio::task::spawn_blocking(move || state.with_locks(work)).await;
-    match done {
-        Ok(done) => done.map_err(|e| lock_error_response(&e)),
-        Err(e) => Err(refusal_response(&LfsRefusal::Failed(e.to_string()))),
-    }
+    let done = done.map_err(|e| LfsRefusal::Failed(e.to_string()))?;
+    done.map_err(|e| lock_error_response(&e))
 }
 
 fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
@@ -158,14 +150,9 @@ fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
         LfsLockError::TooMany => StatusCode::INSUFFICIENT_STORAGE,
         LfsLockError::Absent(_) => StatusCode::NOT_FOUND,
         LfsLockError::NotOwner(_) => StatusCode::FORBIDDEN,
-        LfsLockError::Io(what, e) => return refusal_response(&io_refusal(what, e)),
+        LfsLockError::Io(what, e) => return io_refusal(what, e).into(),
     };
     error_response(status, e.to_string())
-}
-
-fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |d| i64::try_from(d.as_secs()).unwrap_or(i64::MAX))
 }
 
 fn locks_to_json(locks: &[(u64, LfsLock)]) -> Vec<serde_json::Value> {
@@ -205,7 +192,9 @@ fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
     let mut out = LfsLockFilter::default();
     for pair in query.split('&').filter(|p| !p.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let value = decode(value).ok_or_else(|| invalid_parameter("query"))?;
+        let value = decode_escapes(&value.replace('+', " "));
+        let value = value.and_then(|bytes| String::from_utf8(bytes).ok());
+        let value = value.ok_or_else(|| invalid_parameter("query"))?;
         if value.is_empty() {
             continue;
         }
@@ -219,26 +208,6 @@ fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
         }
     }
     Ok(out)
-}
-
-/// Decodes a form-urlencoded value.
-fn decode(value: &str) -> Option<String> {
-    let mut out = Vec::with_capacity(value.len());
-    let mut rest = value.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        out.push(match first {
-            b'+' => b' ',
-            b'%' => {
-                let (digits, after) = rest.split_first_chunk::<2>()?;
-                rest = after;
-                let byte = data_encoding::HEXLOWER_PERMISSIVE.decode(digits).ok()?;
-                *byte.first()?
-            }
-            other => *other,
-        });
-    }
-    String::from_utf8(out).ok()
 }
 
 #[cfg(test)]

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::Authority;
-use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper::{Method, Request, StatusCode, Uri};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::wire::{
-    LfsErrorResponse, LfsHandlerResult, error_response, refusal_response, unauthorized,
-};
-use super::{LfsGateway, LfsId, LfsRefusal, WAIT_TIMEOUT, batch, locking, transfer};
+use super::wire::{LfsErrorResponse, LfsHandlerResult, error_response, unauthorized};
+use super::{LfsGateway, LfsRefusal, LfsResult, WAIT_TIMEOUT, batch, locking, transfer};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::VolumeName;
-use crate::interfaces::http::{HttpPeer, ResponseBody, parse_credentials, with_allow};
+use crate::interfaces::http::{HttpPeer, parse_credentials, with_allow};
+use crate::storage::chunk::Sha256;
 
 /// The API path prefix following the volume name.
 const ROOT: &str = ".git/info/lfs/";
@@ -23,8 +22,8 @@ const ROOT: &str = ".git/info/lfs/";
 #[derive(Debug, PartialEq, Eq)]
 enum LfsRoute {
     Batch,
-    Download(LfsId),
-    Upload(LfsId),
+    Download(Sha256),
+    Upload(Sha256),
     Verify,
     Lock,
     Locks,
@@ -62,18 +61,7 @@ pub(super) fn is_lfs(path: &str) -> bool {
     inside.is_some_and(|(volume, _)| !volume.contains('/'))
 }
 
-pub(super) async fn call(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    peer: HttpPeer,
-) -> Response<ResponseBody> {
-    match serve(gateway, request, peer).await {
-        Ok(r) => r,
-        Err(r) => *r,
-    }
-}
-
-async fn serve(
+pub(super) async fn serve(
     gateway: &LfsGateway,
     request: Request<Incoming>,
     peer: HttpPeer,
@@ -145,10 +133,8 @@ fn parse_route(method: &Method, path: &str) -> Result<(VolumeName, LfsRoute), Lf
             LfsRoute::Locks => "GET, HEAD, POST",
             _ => "POST",
         };
-        let response = error_response(
-            StatusCode::METHOD_NOT_ALLOWED,
-            format!("only {allowed} here"),
-        );
+        let why = format!("only {allowed} here");
+        let response = error_response(StatusCode::METHOD_NOT_ALLOWED, why);
         return Err(Box::new(with_allow(*response, allowed)));
     }
     Ok((volume, route))
@@ -194,21 +180,17 @@ fn base_url(
 }
 
 /// Waits for a free transfer slot.
-pub(super) async fn acquire_slot(
-    slots: &Arc<Semaphore>,
-) -> Result<OwnedSemaphorePermit, LfsErrorResponse> {
-    let waiting = Arc::clone(slots).acquire_owned();
-    match tokio::time::timeout(WAIT_TIMEOUT, waiting).await {
+pub(super) async fn acquire_slot(slots: &Arc<Semaphore>) -> LfsResult<OwnedSemaphorePermit> {
+    match tokio::time::timeout(WAIT_TIMEOUT, slots.clone().acquire_owned()).await {
         Ok(Ok(slot)) => Ok(slot),
-        _ => Err(refusal_response(&LfsRefusal::Busy(
-            "too many transfers at once".to_owned(),
-        ))),
+        _ => Err(LfsRefusal::Busy("too many transfers at once".to_owned())),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::interfaces::lfs::EMPTY_ID;
 
     const ID: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
@@ -224,9 +206,9 @@ mod tests {
         for (method, path, route) in [
             (&post, "/a.git/info/lfs/objects/batch", LfsRoute::Batch),
             (&post, "/a.git/info/lfs/objects/verify", LfsRoute::Verify),
-            (&get, &object, LfsRoute::Download(LfsId::EMPTY)),
-            (&Method::HEAD, &object, LfsRoute::Download(LfsId::EMPTY)),
-            (&put, &object, LfsRoute::Upload(LfsId::EMPTY)),
+            (&get, &object, LfsRoute::Download(EMPTY_ID)),
+            (&Method::HEAD, &object, LfsRoute::Download(EMPTY_ID)),
+            (&put, &object, LfsRoute::Upload(EMPTY_ID)),
             (&post, "/a.git/info/lfs/locks", LfsRoute::Lock),
             (&get, "/a.git/info/lfs/locks", LfsRoute::Locks),
             (&post, "/a.git/info/lfs/locks/verify", LfsRoute::LocksVerify),

@@ -7,174 +7,96 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::header::{self, HeaderMap};
+use hyper::{Method, Request, StatusCode};
 use tempfile::TempPath;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
-use tokio::time::timeout;
 
 use super::route::acquire_slot;
 use super::wire::{
-    LfsErrorResponse, LfsHandlerResult, LfsObjectSpec, error_response, io_refusal, read_json_body,
-    refusal_response,
+    LfsErrorResponse, LfsHandlerResult, LfsObjectSpec, error_response, io_refusal, json,
+    read_json_body,
 };
 use super::{
-    BUFFER_BYTES, LfsGateway, LfsId, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, QUEUED_BUFFERS,
-    STALL_TIMEOUT,
+    BUFFER_BYTES, EMPTY_ID, LfsGateway, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id,
 };
 use crate::base::id::VolumeName;
+use crate::base::precondition::ConditionVerdict;
 use crate::base::sha256::Sha256Hasher;
 use crate::interfaces::http::{
-    ContentReader, RequestedRange, ResponseBody, build_response, drain_body, requested_range,
-    stream, stream_range,
+    QUEUED_BUFFERS, build_response, drain_body, next_buffer, parse_conditions, requested_range,
+    set_header, stream_range,
 };
+use crate::storage::chunk::Sha256;
 
-/// Reader for the empty object.
-struct EmptyLfsObject;
-
-impl ContentReader for EmptyLfsObject {
-    fn len(&self) -> u64 {
-        0
-    }
-
-    fn read(&mut self, _: u64, _: usize) -> io::Result<Bytes> {
-        Ok(Bytes::new())
-    }
-}
+const CONTENT_TYPE: &str = "application/octet-stream";
 
 pub(super) async fn download(
     gateway: &LfsGateway,
     request: &Request<Incoming>,
     volume: &VolumeName,
-    id: LfsId,
+    id: Sha256,
 ) -> LfsHandlerResult {
     let slot = acquire_slot(&gateway.downloads).await?;
-    let source: Box<dyn ContentReader> = if id == LfsId::EMPTY {
-        Box::new(EmptyLfsObject)
-    } else {
-        let opened = gateway.host.open(volume, id).await;
-        opened.map_err(|r| refusal_response(&r))?
+    let source = match id {
+        EMPTY_ID => None,
+        _ => Some(gateway.host.open(volume, id).await?),
     };
-    let len = source.len();
+    let len = source.as_ref().map_or(0, |source| source.len());
     let tag = format!("\"{id}\"");
-    if let Some(response) = check_preconditions(request.headers(), &tag) {
-        return Ok(response);
-    }
-    let part = requested_range((request.method(), request.headers()), &tag, len);
-    let (status, from, to) = match part {
-        RequestedRange::All => (StatusCode::OK, 0, len),
-        RequestedRange::Part(from, to) => (StatusCode::PARTIAL_CONTENT, from, to),
-        RequestedRange::Unsatisfiable => {
-            let why = format!("object {id} has {len} bytes");
-            let mut r = error_response(StatusCode::RANGE_NOT_SATISFIABLE, why);
-            set(
-                r.headers_mut(),
-                header::CONTENT_RANGE,
-                format!("bytes */{len}"),
-            );
-            return Err(r);
+    let mut response = build_response(StatusCode::OK, CONTENT_TYPE, "");
+    set_header(&mut response, header::ETAG, &tag);
+    set_header(&mut response, header::CACHE_CONTROL, "private, no-cache");
+    match parse_conditions(request.headers()).evaluate(Some((&id.to_string(), None))) {
+        ConditionVerdict::Proceed => {}
+        ConditionVerdict::Changed => {
+            let why = format!("the object's ETag is {tag}");
+            return Err(error_response(StatusCode::PRECONDITION_FAILED, why));
         }
+        ConditionVerdict::Unchanged => {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            return Ok(response);
+        }
+    }
+    let range = requested_range((request.method(), request.headers()), &tag, len);
+    let Some(bytes) = range.bytes(len) else {
+        let why = format!("object {id} has {len} bytes");
+        let mut refusal = error_response(StatusCode::RANGE_NOT_SATISFIABLE, why);
+        range.describe(&mut refusal, len);
+        return Err(refusal);
     };
-    let body = if *request.method() == Method::HEAD {
-        stream(futures::stream::empty())
-    } else {
-        stream_range(source, from..to, BUFFER_BYTES, slot)
-    };
-    let mut r = Response::new(body);
-    *r.status_mut() = status;
-    let h = r.headers_mut();
-    if status == StatusCode::PARTIAL_CONTENT {
-        let range = format!("bytes {from}-{}/{len}", to - 1);
-        set(h, header::CONTENT_RANGE, range);
+    range.describe(&mut response, len);
+    let sent = bytes.end - bytes.start;
+    set_header(&mut response, header::CONTENT_LENGTH, sent);
+    set_header(&mut response, header::ACCEPT_RANGES, "bytes");
+    set_header(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    if let Some(source) = source.filter(|_| request.method() != Method::HEAD) {
+        *response.body_mut() = stream_range(source, bytes, BUFFER_BYTES, slot);
     }
-    set(h, header::CONTENT_LENGTH, (to - from).to_string());
-    set(h, header::ETAG, tag);
-    for (name, value) in [
-        (header::CONTENT_TYPE, "application/octet-stream"),
-        (header::ACCEPT_RANGES, "bytes"),
-        (header::CACHE_CONTROL, "private, no-cache"),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ] {
-        h.insert(name, HeaderValue::from_static(value));
-    }
-    Ok(r)
-}
-
-/// Evaluates `If-Match` and `If-None-Match`; returns the response if one of them ends the request.
-fn check_preconditions(headers: &HeaderMap, tag: &str) -> Option<Response<ResponseBody>> {
-    let lists = |name: HeaderName, tags: &[&str]| {
-        let values = headers
-            .get_all(name)
-            .into_iter()
-            .filter_map(|value| value.to_str().ok());
-        values
-            .flat_map(|value| value.split(','))
-            .any(|listed| tags.contains(&listed.trim()))
-    };
-    if headers.contains_key(header::IF_MATCH) && !lists(header::IF_MATCH, &["*", tag]) {
-        return Some(*error_response(
-            StatusCode::PRECONDITION_FAILED,
-            format!("the object's ETag is {tag}"),
-        ));
-    }
-    lists(header::IF_NONE_MATCH, &["*", tag, &format!("W/{tag}")]).then(|| {
-        let mut response = build_response(
-            StatusCode::NOT_MODIFIED,
-            "application/octet-stream",
-            Bytes::new(),
-        );
-        set(response.headers_mut(), header::ETAG, tag.to_owned());
-        set(
-            response.headers_mut(),
-            header::CACHE_CONTROL,
-            "private, no-cache".to_owned(),
-        );
-        response
-    })
-}
-
-fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
-    if let Ok(value) = value.parse() {
-        headers.insert(name, value);
-    }
+    Ok(response)
 }
 
 pub(super) async fn upload(
     gateway: &LfsGateway,
     request: Request<Incoming>,
     volume: &VolumeName,
-    id: LfsId,
+    id: Sha256,
 ) -> LfsHandlerResult {
     let (head, mut body) = request.into_parts();
-    if let Err(r) = receive_and_store(gateway, &head, &mut body, volume, id).await {
+    let store = async {
+        let size = upload_size(head.uri.query().unwrap_or_default(), &head.headers)?;
+        let _slot = acquire_slot(&gateway.uploads).await?;
+        if let Some(file) = receive(gateway, &mut body, volume, size, id).await? {
+            gateway.host.store_upload(volume, id, file).await?;
+        }
+        Ok(build_response(StatusCode::OK, CONTENT_TYPE, ""))
+    };
+    let stored: LfsHandlerResult = store.await;
+    if stored.is_err() {
         drain_body(body).await;
-        return Err(r);
     }
-    Ok(build_response(
-        StatusCode::OK,
-        "application/octet-stream",
-        Bytes::new(),
-    ))
-}
-
-/// Receives an upload and passes the file to the host.
-async fn receive_and_store(
-    gateway: &LfsGateway,
-    head: &Parts,
-    body: &mut Incoming,
-    volume: &VolumeName,
-    id: LfsId,
-) -> Result<(), LfsErrorResponse> {
-    let size = upload_size(head.uri.query().unwrap_or_default(), &head.headers)?;
-    let _slot = acquire_slot(&gateway.uploads).await?;
-    if let Some(file) = receive(gateway, body, volume, size, id).await? {
-        let taken = gateway.host.store_upload(volume, id, file).await;
-        taken.map_err(|r| refusal_response(&r))?;
-    }
-    Ok(())
+    stored
 }
 
 /// Returns the upload size. The `size` parameter from the batch response and `Content-Length` must
@@ -213,12 +135,6 @@ fn upload_size(query: &str, headers: &HeaderMap) -> Result<u64, LfsErrorResponse
     }
 }
 
-/// A temporary upload file and the hash of the content.
-struct LfsUploadFile {
-    file: TempPath,
-    sha256: [u8; 32],
-}
-
 /// Writes the body to a temporary file and verifies size and hash. Returns `None` for the empty
 /// object.
 async fn receive(
@@ -226,26 +142,25 @@ async fn receive(
     body: &mut Incoming,
     volume: &VolumeName,
     size: u64,
-    id: LfsId,
+    id: Sha256,
 ) -> Result<Option<TempPath>, LfsErrorResponse> {
-    let state = gateway.volume_state(volume, true).await;
-    let state = state.map_err(|r| refusal_response(&r))?;
+    let state = gateway.volume_state(volume, true).await?;
     let (send, buffers) = channel(QUEUED_BUFFERS);
     let writing = tokio::task::spawn_blocking(move || write(state.incoming(), buffers));
     let came = feed(body, size, &send).await;
     drop(send);
     let written = writing.await.map_err(io::Error::other).flatten();
     // Report a disk error first, because a disk error also causes a short upload.
-    let written = written.map_err(|e| refusal_response(&io_refusal("store an upload", &e)))?;
+    let (file, sha256) = written.map_err(|e| io_refusal("store an upload", &e))?;
     let came = came?;
     if came != size {
         let why = format!("received {came} bytes, expected {size}");
         return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
     }
-    if written.sha256 != id.0 {
-        return Err(refusal_response(&LfsRefusal::HashMismatch(id)));
+    if sha256 != id {
+        return Err(LfsRefusal::HashMismatch(id).into());
     }
-    Ok((size > 0).then_some(written.file))
+    Ok((size > 0).then_some(file))
 }
 
 /// Forwards the body to the writer thread until either ends. Returns the number of bytes received.
@@ -255,45 +170,37 @@ async fn feed(
     send: &Sender<Bytes>,
 ) -> Result<u64, LfsErrorResponse> {
     let mut came = 0;
-    loop {
-        let frame = match timeout(STALL_TIMEOUT, body.frame()).await {
-            Ok(None) => return Ok(came),
-            Ok(Some(Ok(frame))) => frame,
-            Ok(Some(Err(e))) => {
-                let why = format!("the upload was cut off: {e}");
-                return Err(error_response(StatusCode::BAD_REQUEST, why));
-            }
-            Err(_) => {
-                let why = "the upload stalled";
-                return Err(error_response(StatusCode::REQUEST_TIMEOUT, why));
-            }
-        };
-        let Ok(buffer) = frame.into_data() else {
-            continue;
-        };
+    let broke = |e: io::Error| match e.kind() {
+        io::ErrorKind::TimedOut => {
+            error_response(StatusCode::REQUEST_TIMEOUT, "the upload stalled")
+        }
+        _ => error_response(
+            StatusCode::BAD_REQUEST,
+            format!("the upload was cut off: {e}"),
+        ),
+    };
+    while let Some(buffer) = next_buffer(body).await.map_err(broke)? {
         came += buffer.len() as u64;
         if came > size {
             let why = format!("received more than the declared {size} bytes");
             return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
         }
         if send.send(buffer).await.is_err() {
-            return Ok(came);
+            break;
         }
     }
+    Ok(came)
 }
 
 /// Writes and hashes the received buffers. Dropping the result deletes the file.
-fn write(dir: &Path, mut buffers: Receiver<Bytes>) -> io::Result<LfsUploadFile> {
+fn write(dir: &Path, mut buffers: Receiver<Bytes>) -> io::Result<(TempPath, Sha256)> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     let mut hash = Sha256Hasher::default();
     while let Some(buffer) = buffers.blocking_recv() {
         hash.update(&buffer);
         file.write_all(&buffer)?;
     }
-    Ok(LfsUploadFile {
-        file: file.into_temp_path(),
-        sha256: hash.finish(),
-    })
+    Ok((file.into_temp_path(), Sha256(hash.finish())))
 }
 
 pub(super) async fn verify(
@@ -302,32 +209,23 @@ pub(super) async fn verify(
     volume: &VolumeName,
 ) -> LfsHandlerResult {
     let requested: LfsObjectSpec = read_json_body(request).await?;
-    let id: LfsId = requested
-        .oid
-        .parse()
+    let id = parse_id(&requested.oid)
         .map_err(|e| error_response(StatusCode::UNPROCESSABLE_ENTITY, format!("{e}")))?;
-    let presence = if id == LfsId::EMPTY {
+    let presence = if id == EMPTY_ID {
         LfsPresence::Complete(0)
     } else {
-        let all = gateway.host.presence(volume, vec![id], false).await;
-        let all = all.map_err(|r| refusal_response(&r))?;
+        let all = gateway.host.presence(volume, vec![id], false).await?;
         all.into_iter().next().unwrap_or(LfsPresence::Absent)
     };
     match presence {
         LfsPresence::Complete(len) if u64::try_from(requested.size) == Ok(len) => {
-            Ok(build_response(
-                StatusCode::OK,
-                super::wire::MEDIA_TYPE,
-                Bytes::from_static(b"{}"),
-            ))
+            Ok(json(StatusCode::OK, &serde_json::json!({})))
         }
         LfsPresence::Complete(len) => {
             let why = format!("object {id} has {len} bytes, not {}", requested.size);
             Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why))
         }
-        LfsPresence::Partial(_) | LfsPresence::Fetchable(_) => {
-            Err(refusal_response(&LfsRefusal::Partial(id)))
-        }
-        LfsPresence::Absent => Err(refusal_response(&LfsRefusal::Absent(id))),
+        LfsPresence::Partial(_) | LfsPresence::Fetchable(_) => Err(LfsRefusal::Partial(id).into()),
+        LfsPresence::Absent => Err(LfsRefusal::Absent(id).into()),
     }
 }

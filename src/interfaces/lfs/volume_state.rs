@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use super::locks::{LfsLockError, LfsLockTable};
 use super::wire::io_refusal;
-use super::{LfsGateway, LfsRefusal};
+use super::{LfsGateway, LfsResult};
 use crate::base::durable;
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
@@ -64,7 +64,7 @@ impl LfsGateway {
         &self,
         volume: &VolumeName,
         create: bool,
-    ) -> Result<Arc<LfsVolumeState>, LfsRefusal> {
+    ) -> LfsResult<Arc<LfsVolumeState>> {
         let dir = self.host.dir(volume, create).await?;
         let mut volumes = self.volumes.lock().await;
         if let Some(state) = volumes.get(volume) {

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{JSON_BYTES_MAX, LfsRefusal, WAIT_TIMEOUT};
-use crate::interfaces::http::{ResponseBody, build_response};
+use crate::interfaces::http::{BASIC_CHALLENGE, ResponseBody, build_response, set_header};
 
 /// The media type of git-lfs JSON bodies.
 pub(super) const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
@@ -83,11 +83,6 @@ pub(super) struct LfsObjectError {
     pub(super) message: String,
 }
 
-#[derive(Serialize)]
-struct LfsErrorBody {
-    message: String,
-}
-
 /// Builds a JSON response.
 pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response<ResponseBody> {
     // Serializing strings and numbers cannot fail.
@@ -97,15 +92,14 @@ pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response<Resp
 
 /// Builds an error response.
 pub(super) fn error_response(status: StatusCode, why: impl Into<String>) -> LfsErrorResponse {
-    let message = why.into();
-    Box::new(json(status, &LfsErrorBody { message }))
+    Box::new(json(status, &serde_json::json!({ "message": why.into() })))
 }
 
 /// Builds a 401 response with a Basic challenge.
 pub(super) fn unauthorized() -> LfsErrorResponse {
     let why = "a token is needed: `cellfs url` on a node prints a URL that carries one";
     let mut r = error_response(StatusCode::UNAUTHORIZED, why);
-    let basic = HeaderValue::from_static("Basic realm=\"cellfs\", charset=\"UTF-8\"");
+    let basic = HeaderValue::from_static(BASIC_CHALLENGE);
     r.headers_mut().insert("lfs-authenticate", basic.clone());
     r.headers_mut().insert(header::WWW_AUTHENTICATE, basic);
     r
@@ -124,17 +118,16 @@ pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
     }
 }
 
-/// Converts a refusal to an error response.
-pub(super) fn refusal_response(refusal: &LfsRefusal) -> LfsErrorResponse {
-    if let LfsRefusal::Failed(why) = refusal {
-        tracing::warn!(error = %why, "git-lfs request failed");
+impl From<LfsRefusal> for LfsErrorResponse {
+    fn from(refusal: LfsRefusal) -> Self {
+        let mut response = error_response(status(&refusal), refusal.to_string());
+        match refusal {
+            LfsRefusal::Failed(why) => tracing::warn!(error = %why, "git-lfs request failed"),
+            LfsRefusal::Busy(_) => set_header(&mut response, header::RETRY_AFTER, 5),
+            _ => {}
+        }
+        response
     }
-    let mut r = error_response(status(refusal), refusal.to_string());
-    if r.status() == StatusCode::TOO_MANY_REQUESTS {
-        let later = HeaderValue::from_static("5");
-        r.headers_mut().insert(header::RETRY_AFTER, later);
-    }
-    r
 }
 
 /// Converts an I/O error to a refusal.

@@ -1,0 +1,105 @@
+//! A request to the API: its credentials, and its body as the content of a write.
+
+use std::io;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use hyper::body::{Body, Incoming};
+use hyper::header;
+use hyper::http::request::Parts;
+
+use super::error::{ApiError, ApiResult};
+use super::query::QueryParameters;
+use crate::base::access::AccessRights;
+use crate::base::limit::SMALL_FILE_BYTES_MAX;
+use crate::interfaces::http::{HttpPeer, drain_body, next_buffer, request_token};
+use crate::services::files::{CONTENT_BYTES_MAX, ClientCredentials, FilesError, UploadSource};
+
+/// A request whose method and parameter names suit its route.
+pub(super) struct ApiRequest {
+    pub(super) head: Parts,
+    /// The unread body.
+    pub(super) body: Incoming,
+    pub(super) peer: HttpPeer,
+    /// The part of the path that the route's template leaves open, still percent-encoded.
+    pub(super) rest: String,
+    pub(super) query: QueryParameters,
+    /// Whether a handler has started to read the body, which tells a waiting client to send it.
+    pub(super) is_body_requested: bool,
+}
+
+impl ApiRequest {
+    pub(super) fn is_read(&self) -> bool {
+        self.head.method.is_safe()
+    }
+
+    /// Returns the rights that the method needs.
+    pub(super) fn rights(&self) -> AccessRights {
+        match self.is_read() {
+            true => AccessRights::Read,
+            false => AccessRights::Write,
+        }
+    }
+
+    pub(super) fn credentials(&self) -> ClientCredentials {
+        // A request that another member has passed on comes with that member's word.
+        let forwarded = self.head.extensions.get().cloned();
+        let token = || request_token(&self.head.headers).map(ClientCredentials::Token);
+        (forwarded.or_else(token)).unwrap_or(ClientCredentials::Missing)
+    }
+
+    /// Refuses a write that any web page can cause: a browser adds remembered Basic credentials to
+    /// the form that the page submits.
+    pub(super) fn check_origin(&self) -> ApiResult<()> {
+        let headers = &self.head.headers;
+        let is_basic = |it: &[u8]| it.to_ascii_lowercase().starts_with(b"basic");
+        if !self.is_read()
+            && headers.contains_key(header::ORIGIN)
+            && (headers.get(header::AUTHORIZATION)).is_some_and(|it| is_basic(it.as_bytes()))
+        {
+            let error = "a web page cannot write with Basic credentials";
+            let hint = "send `Authorization: Bearer TOKEN`";
+            return Err(ApiError::forbidden(error, hint));
+        }
+        Ok(())
+    }
+
+    /// Refuses a body that is too long, or whose headers say that it is not the plain content.
+    pub(super) fn check_body(&self) -> ApiResult<()> {
+        let headers = &self.head.headers;
+        if (headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it != "identity") {
+            let hint = "send it without Content-Encoding";
+            return Err(ApiError::encoded("the body is encoded", hint));
+        }
+        if headers.contains_key(header::CONTENT_RANGE) {
+            let error = "a write cannot have a Content-Range";
+            return Err(ApiError::bad_request(error, "send the whole content"));
+        }
+        match self.body.size_hint().lower() <= CONTENT_BYTES_MAX {
+            true => Ok(()),
+            false => Err(FilesError::ContentTooLong.into()),
+        }
+    }
+
+    /// Reads the rest of the body in the background. Closing the connection under a client that is
+    /// still sending would make the client miss the response.
+    pub(super) fn discard_body(self) {
+        let is_waiting = self.head.headers.contains_key(header::EXPECT) && !self.is_body_requested;
+        if !is_waiting && !self.body.is_end_stream() {
+            tokio::spawn(drain_body(self.body));
+        }
+    }
+}
+
+#[async_trait]
+impl UploadSource for ApiRequest {
+    fn is_long(&self) -> bool {
+        let declared = self.body.size_hint().exact();
+        declared.is_none_or(|len| len > SMALL_FILE_BYTES_MAX)
+    }
+
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
+        self.is_body_requested = true;
+        next_buffer(&mut self.body).await
+    }
+}

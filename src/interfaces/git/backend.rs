@@ -1,0 +1,184 @@
+//! The node's volumes behind the git gateway.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::{FetchVerdict, GitHost, GitRefusal, GitResult, PushAdmission, UploadPackRequest};
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::id::{Oid, VolumeName};
+use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+use crate::services::approval::{ApprovalService, WriteProposal};
+use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::services::retention::RetentionService;
+use crate::services::tokens::TokenService;
+use crate::services::volumes::VolumeService;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long a request waits for a purge on this node.
+const PURGE_WAIT: Duration = Duration::from_secs(20);
+
+/// The services that the git gateway needs.
+pub(crate) struct GitBackend {
+    pub(crate) tokens: Arc<TokenService>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) retention: Arc<RetentionService>,
+    pub(crate) approval: Arc<ApprovalService>,
+}
+
+impl GitBackend {
+    fn volume(&self, name: &VolumeName) -> GitResult<Arc<Volume>> {
+        (self.volumes.get(name)).ok_or_else(|| GitRefusal::NotFound(name.clone()))
+    }
+
+    /// Runs `work` with a volume on a blocking thread.
+    async fn with_volume<T: Send + 'static>(
+        &self,
+        name: &VolumeName,
+        work: impl FnOnce(&Arc<Volume>) -> VolumeResult<T> + Send + 'static,
+    ) -> GitResult<T> {
+        let done = self.volume(name)?.blocking(|volume| Ok(work(volume))).await;
+        done.map_err(failed)?.map_err(failed)
+    }
+}
+
+fn failed(e: impl std::fmt::Display) -> GitRefusal {
+    GitRefusal::Failed(e.to_string())
+}
+
+fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<FetchVerdict> {
+    let named = [fetch.wants.as_slice(), &fetch.haves].concat();
+    let mut unexported = HashSet::from_iter(volume.unexported_objects(named.clone())?);
+    let is_allowed =
+        |unexported: &HashSet<_>| !fetch.wants.iter().any(|id| unexported.contains(id));
+    if !is_allowed(&unexported) {
+        // The client may have the id from another node, ahead of this node's refs.
+        volume.publish_main()?;
+        unexported = HashSet::from_iter(volume.unexported_objects(named)?);
+    }
+    let mut verdict = FetchVerdict::default();
+    if is_allowed(&unexported) {
+        let mut haves = fetch.haves.clone();
+        haves.retain(|id| !unexported.contains(id));
+        verdict.brings_pointers = volume.brings_pointers(&fetch.wants, haves.first().copied())?;
+        let cut_ms = volume.fetch_reaches_cut(&fetch.wants, &haves)?;
+        verdict.history_from = cut_ms.map(|ms| i64::try_from(ms / 1000).unwrap_or(i64::MAX));
+    }
+    verdict.unexported = unexported;
+    Ok(verdict)
+}
+
+#[async_trait]
+impl GitHost for GitBackend {
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        self.tokens.authorize(token)
+    }
+
+    async fn repo(&self, name: &VolumeName, create: bool) -> GitResult<PathBuf> {
+        if let Some(volume) = self.volumes.get(name) {
+            let purged = self.retention.wait_until_purged(&volume, PURGE_WAIT).await;
+            purged.map_err(GitRefusal::Busy)?;
+            return Ok(volume.repo().path().to_owned());
+        }
+        if let Some(why) = self.volumes.open_failures().get(name) {
+            return Err(failed(why));
+        }
+        let name = name.clone();
+        if !create {
+            return Err(GitRefusal::NotFound(name));
+        }
+        let volume = self.volumes.blocking(move |it| it.open(&name)).await;
+        Ok(volume.map_err(failed)?.repo().path().to_owned())
+    }
+
+    async fn publish_main(&self, name: &VolumeName) -> GitResult<()> {
+        let volume = self.volume(name)?;
+        self.volumes.publish_main(&volume).await.map_err(failed)
+    }
+
+    async fn screen_fetch(
+        &self,
+        name: &VolumeName,
+        fetch: UploadPackRequest,
+    ) -> GitResult<FetchVerdict> {
+        (self.with_volume(name, move |it| screen_fetch(it, &fetch))).await
+    }
+
+    async fn advertise_for_push(&self, name: &VolumeName) -> GitResult<Option<PushAdvertisement>> {
+        match self.with_volume(name, |it| it.advertise_for_push()).await {
+            Err(GitRefusal::NotFound(_)) => Ok(None),
+            shown => shown.map(Some),
+        }
+    }
+
+    async fn note_fetch(&self, name: &VolumeName, fetch: FetchReport) {
+        if let Err(error) = self.with_volume(name, |it| it.note_fetch(fetch)).await {
+            tracing::warn!(volume = %name, %error, "cannot note the position of a git client");
+        }
+    }
+
+    async fn begin_push(&self, name: &VolumeName, shallow: Vec<Oid>) -> GitResult<PushAdmission> {
+        let admit = move |volume: &Arc<Volume>| {
+            let lease = volume.repo().lease();
+            let accepts_shallow = !volume.gaps()?.points.is_empty();
+            if accepts_shallow {
+                volume.expect_shallow_commits(shallow)?;
+            }
+            Ok(PushAdmission {
+                guard: Some(Arc::new(lease)),
+                accepts_shallow,
+            })
+        };
+        self.with_volume(name, admit).await
+    }
+
+    async fn precheck_push(
+        &self,
+        name: &VolumeName,
+        grant: &AccessGrant,
+        updates: &[RequestedRefUpdate],
+        quarantine: Option<&Path>,
+    ) -> Result<(), String> {
+        let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
+        if let Some(dir) = quarantine.map(Path::to_owned) {
+            let found = self.with_volume(name, move |it| it.find_purged_in(&dir));
+            if let Some(blob) = found.await.map_err(|e| e.to_string())? {
+                return Err(format!(
+                    "this push would bring back content that was purged (blob {blob}). \
+                     Clone again, and cherry-pick your own commits into the new clone"
+                ));
+            }
+        }
+        let proposal = WriteProposal::new("push", name, &grant.name);
+        let proposal = proposal.with_refs(updates, &repo, quarantine);
+        self.approval.before_accept(&proposal).await
+    }
+
+    async fn push(
+        &self,
+        name: &VolumeName,
+        grant: &AccessGrant,
+        updates: Vec<RequestedRefUpdate>,
+        atomic: bool,
+    ) -> Vec<Result<(), String>> {
+        let count = updates.len();
+        let all = |why: String| vec![Err(why); count];
+        if self.members.is_leaving() {
+            return all("this node is leaving the cell".to_owned());
+        }
+        let is_admin = grant.rights >= AccessRights::Admin;
+        let done = self.with_volume(name, move |volume| {
+            if !is_admin && volume.rewrites_default_branch(&updates)? {
+                let why = "a forced push of the default branch needs a token with --rights admin";
+                return Ok(vec![Err(why.to_owned()); count]);
+            }
+            volume.push(updates, atomic)
+        });
+        done.await.unwrap_or_else(|error| all(error.to_string()))
+    }
+}

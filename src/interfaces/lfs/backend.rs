@@ -1,0 +1,193 @@
+//! The node's large files behind the git-lfs gateway.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use tempfile::TempPath;
+
+use super::{LfsHost, LfsPresence, LfsRefusal, LfsResult};
+use crate::base::access::AccessGrant;
+use crate::base::content::ContentReader;
+use crate::base::id::VolumeName;
+use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
+use crate::services::tokens::TokenService;
+use crate::services::volumes::VolumeService;
+use crate::services::volumes::large_file_index;
+use crate::services::volumes::large_file_index::{
+    LargeFileIndex, LargeFileIndexError, LocalAvailability,
+};
+use crate::storage::chunk::Sha256;
+use crate::volume::Volume;
+
+/// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
+const HASHED_BYTES_MAX: u64 = 2 << 30;
+
+/// Manifests that one request fetches from other nodes at a time.
+const MANIFEST_LOOKUPS_MAX: usize = 8;
+/// A batch is answered after this long even if a member is silent; git-lfs gives up after 30 s.
+const MANIFEST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn failed(e: impl std::fmt::Display) -> LfsRefusal {
+    LfsRefusal::Failed(e.to_string())
+}
+
+impl From<LargeFileIndexError> for LfsRefusal {
+    fn from(e: LargeFileIndexError) -> Self {
+        match e {
+            LargeFileIndexError::HashMismatch(sha256) => Self::HashMismatch(sha256),
+            e if e.is_full() => Self::Full,
+            e => failed(e),
+        }
+    }
+}
+
+/// The services that the git-lfs gateway needs.
+pub(crate) struct LfsBackend {
+    pub(crate) tokens: Arc<TokenService>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+}
+
+impl LfsBackend {
+    fn volume(&self, name: &VolumeName) -> LfsResult<Arc<Volume>> {
+        let v = self.volumes.get(name);
+        let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
+        match volume.has_applied_purges() {
+            true => Ok(volume),
+            false => Err(LfsRefusal::Busy(format!(
+                "volume {name} is removing purged content"
+            ))),
+        }
+    }
+
+    /// Returns the objects that clones must not reveal, and looks for the others on other nodes.
+    async fn prepare_download(&self, name: &VolumeName, ids: &[Sha256]) -> LfsResult<Vec<Sha256>> {
+        let volume = &self.volume(name)?;
+        let mut files = ids.to_vec();
+        let (v, asked) = (volume.clone(), files.clone());
+        let unexported = tokio::task::spawn_blocking(move || v.unexported_files(asked));
+        let unexported = unexported.await.map_err(failed)?.map_err(failed)?;
+        files.retain(|file| !unexported.contains(file));
+        let lookups = futures::stream::iter(files).for_each_concurrent(
+            MANIFEST_LOOKUPS_MAX,
+            |file| async move {
+                if let Err(error) = self.objects.learn_manifest(volume, file).await {
+                    tracing::debug!(%error, "no node has a git-lfs object");
+                }
+            },
+        );
+        let _ = tokio::time::timeout(MANIFEST_LOOKUP_TIMEOUT, lookups).await;
+        Ok(unexported)
+    }
+
+    /// Runs `work` with the volume's large-file index on a blocking thread.
+    async fn with_index<T: Send + 'static>(
+        &self,
+        name: &VolumeName,
+        work: impl FnOnce(&Arc<LargeFileIndex>) -> Result<T, LargeFileIndexError> + Send + 'static,
+    ) -> LfsResult<T> {
+        let (volumes, volume) = (self.volumes.clone(), self.volume(name)?);
+        let done = tokio::task::spawn_blocking(move || work(&volumes.large_file_index(&volume)?));
+        Ok(done.await.map_err(failed)??)
+    }
+}
+
+#[async_trait]
+impl LfsHost for LfsBackend {
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        self.tokens.authorize(token)
+    }
+
+    async fn dir(&self, name: &VolumeName, create: bool) -> LfsResult<PathBuf> {
+        if create && self.members.is_leaving() {
+            let why = "this node is leaving the cell".to_owned();
+            return Err(LfsRefusal::Busy(why));
+        }
+        let volume = match self.volume(name) {
+            Err(LfsRefusal::NotFound(_)) if create => {
+                let n = name.clone();
+                let made = self.volumes.blocking(move |it| it.open(&n)).await;
+                made.map_err(failed)?
+            }
+            found => found?,
+        };
+        Ok(large_file_index::lfs_dir(&volume))
+    }
+
+    async fn presence(
+        &self,
+        name: &VolumeName,
+        ids: Vec<Sha256>,
+        proven: bool,
+    ) -> LfsResult<Vec<LfsPresence>> {
+        let has_peers = self.members.has_connected_peers();
+        self.with_index(name, move |index| {
+            let mut left = HASHED_BYTES_MAX;
+            let find = |id: &Sha256| {
+                let found = match proven {
+                    true => index.find_verified(id, &mut left)?,
+                    false => index.find(id)?,
+                };
+                Ok(match found {
+                    LocalAvailability::Complete(len) => LfsPresence::Complete(len),
+                    LocalAvailability::Partial(len) if has_peers => LfsPresence::Fetchable(len),
+                    LocalAvailability::Partial(len) => LfsPresence::Partial(len),
+                    LocalAvailability::Unknown => LfsPresence::Absent,
+                })
+            };
+            ids.iter().map(find).collect()
+        })
+        .await
+    }
+
+    async fn downloadable(
+        &self,
+        name: &VolumeName,
+        ids: Vec<Sha256>,
+    ) -> LfsResult<Vec<LfsPresence>> {
+        let unexported = self.prepare_download(name, &ids).await?;
+        let mut found = self.presence(name, ids.clone(), false).await?;
+        for (id, presence) in ids.iter().zip(&mut found) {
+            if unexported.contains(id) {
+                *presence = LfsPresence::Absent;
+            }
+        }
+        Ok(found)
+    }
+
+    async fn open(&self, name: &VolumeName, id: Sha256) -> LfsResult<Box<dyn ContentReader>> {
+        if !self.prepare_download(name, &[id]).await?.is_empty() {
+            return Err(LfsRefusal::Absent(id));
+        }
+        let has_peers = self.members.has_connected_peers();
+        let opened = self.with_index(name, move |index| {
+            let found = match index.source(&id, has_peers)? {
+                // Probe the first byte, so unavailable content fails before the response starts.
+                Some(mut source) => source.read(0, 1).is_ok().then_some(source),
+                None => None,
+            };
+            Ok(match found {
+                Some(source) => Ok(source),
+                None => Err(index.find(&id)?),
+            })
+        });
+        opened.await?.map_err(|found| match found {
+            LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
+            _ => LfsRefusal::Absent(id),
+        })
+    }
+
+    async fn store_upload(&self, name: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()> {
+        if self.volume(name)?.check_large_not_purged(&id).is_err() {
+            return Err(LfsRefusal::Purged(id));
+        }
+        self.with_index(name, move |index| index.store_upload(&id, file))
+            .await
+    }
+}

@@ -1,0 +1,277 @@
+//! Files by path and objects by id, for the gateways whose clients have no mount.
+//!
+//! [`Files`] takes the client's credentials with every operation, and runs these steps in order:
+//!
+//! | Step | What happens | Reads too |
+//! |---|---|---|
+//! | 1. Scope | The token is valid, has the rights, and covers every path. | yes |
+//! | 2. Write check | The node takes writes, and the cell can reach the level. | |
+//! | 3. Catch-up | The versions of as many members as the level names come here. | yes |
+//! | 4. Conditions | They are judged before a long upload, and for good in the commit. | |
+//! | 5. Approval | The `--before-accept` command sees each change with its content. | |
+//! | 6. Second authorization | Step 1 again, because the upload and the approval take time. | |
+//! | 7. Forwarding | At the level `leader`, the leader of the path does the rest. | yes |
+//!
+//! Invariants: step 1 precedes every lookup, so a refusal tells nothing about what exists. The
+//! [`backend`] is private, so no gateway can skip a step. Threads: the runtime, with disk access on
+//! blocking threads.
+
+mod backend;
+mod call;
+mod error;
+mod hot_files;
+mod leader;
+mod link;
+mod objects;
+mod operation;
+mod paths;
+mod store;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use self::backend::FilesBackend;
+pub(crate) use self::call::{ClientCredentials, FilesCall, OldLeader};
+pub(crate) use self::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
+pub(crate) use self::leader::OldSenderHandler;
+use self::link::ForwardedOperation;
+pub(crate) use self::link::LeaderStream;
+use self::operation::{FilesSubject, WritePart};
+pub(crate) use self::operation::{
+    PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt,
+};
+pub(crate) use self::store::FilesStore;
+use self::upload::ReceivedBody;
+pub(crate) use self::upload::UploadSource;
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::VolumeName;
+use crate::base::limit::LARGE_FILE_THRESHOLD;
+use crate::base::path::VolumePath;
+use crate::control::wire::LocateReport;
+use crate::fs::by_path::PathStatus;
+
+/// The longest that a write waits for the versions of other members before it is applied.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+/// The files and objects of a node, as far as a client may use them.
+pub(crate) struct Files {
+    backend: Box<dyn FilesBackend>,
+    upload_slots: Semaphore,
+    /// Set when the gateways start. Until then, this node does not lead.
+    old_senders: OnceLock<Weak<dyn OldSenderHandler>>,
+}
+
+impl Files {
+    pub(crate) fn new(store: Arc<FilesStore>) -> Self {
+        Self::with_backend(store)
+    }
+
+    fn with_backend(backend: impl FilesBackend + 'static) -> Self {
+        Self {
+            backend: Box::new(backend),
+            upload_slots: Semaphore::new(error::UPLOADS_MAX),
+            old_senders: OnceLock::new(),
+        }
+    }
+
+    /// Returns what the credentials permit now, if that includes `rights`. No operation accepts the
+    /// result in place of the credentials.
+    pub(crate) fn authorize(
+        &self,
+        credentials: &ClientCredentials,
+        rights: AccessRights,
+    ) -> FilesResult<AccessGrant> {
+        let grant = match credentials {
+            ClientCredentials::Missing => return Err(FilesError::NoToken),
+            ClientCredentials::Token(token) => self.backend.authorize(token),
+            ClientCredentials::Forwarded(vouched) => Some(vouched.0.clone()),
+        };
+        match grant.ok_or(FilesError::InvalidToken)? {
+            grant if grant.rights >= rights => Ok(grant),
+            grant => Err(FilesError::ReadOnlyToken(grant.write_hint().to_owned())),
+        }
+    }
+
+    /// Step 1: like [`Self::authorize`], and the grant must cover each of the paths.
+    pub(crate) fn check_scope<'a>(
+        &self,
+        (credentials, rights): (&ClientCredentials, AccessRights),
+        volume: &VolumeName,
+        paths: impl IntoIterator<Item = &'a VolumePath>,
+    ) -> FilesResult<AccessGrant> {
+        let grant = self.authorize(credentials, rights)?;
+        match paths.into_iter().all(|path| grant.covers(volume, path)) {
+            true => Ok(grant),
+            false => Err(FilesError::OutOfScope(grant.volume, grant.path)),
+        }
+    }
+
+    /// Returns the attributes of a file or directory, in the present or at the revision `at`.
+    pub(crate) async fn stat(
+        &self,
+        call: &mut FilesCall,
+        path: VolumePath,
+        at: Option<String>,
+    ) -> FilesResult<PathStatus> {
+        let subject = FilesSubject::Path(&path);
+        let grant = self.admit_read(call, subject).await?;
+        match self.find_leader(call, &grant, &[subject], None).await? {
+            Some(mut leader) => (leader.ask(call, ForwardedOperation::Stat(path, at), &[])).await,
+            None => self.backend.stat(&grant, &call.volume, path, at).await,
+        }
+    }
+
+    /// Opens a file or an object, or lists a directory or the objects.
+    pub(crate) async fn read(
+        &self,
+        call: &mut FilesCall,
+        target: ReadTarget,
+    ) -> FilesResult<PathContents> {
+        let subject = target.subject();
+        let grant = self.admit_read(call, subject).await?;
+        match self.find_leader(call, &grant, &[subject], None).await? {
+            Some(leader) => leader.read(call, target).await,
+            None => self.backend.read(&grant, &call.volume, target).await,
+        }
+    }
+
+    /// Returns the owner of a path and the version on each member. Every member is asked, so the
+    /// call's level does not matter.
+    pub(crate) async fn locate(
+        &self,
+        call: &mut FilesCall,
+        path: VolumePath,
+    ) -> FilesResult<LocateReport> {
+        let client = (&call.credentials, AccessRights::Read);
+        let grant = self.check_scope(client, &call.volume, [&path])?;
+        self.backend.locate(&grant, &call.volume, path).await
+    }
+
+    /// Applies an operation durably, and waits for the level or its timeout. `source` is read only
+    /// after steps 1 to 4, so a client can be refused before it sends the content.
+    pub(crate) async fn write(
+        &self,
+        call: &mut FilesCall,
+        operation: WriteOperation,
+        source: &mut dyn UploadSource,
+    ) -> FilesResult<WriteReceipt> {
+        let parts = operation.parts()?;
+        let grant = self.check_write_scope(call, &parts)?;
+        self.backend.check_write(call.demand.level)?;
+        let subjects: Vec<_> = parts.iter().map(|part| part.subject).collect();
+        self.catch_up_for_write(call, &subjects).await?;
+        // Only the leader can tell whether a condition holds at its level.
+        if let WriteOperation::Paths(changes) = &operation
+            && call.demand.level != ConsistencyLevel::Leader
+            && parts.iter().any(|part| part.has_content)
+            && source.is_long()
+        {
+            self.backend.check_conditions(&call.volume, changes).await?;
+        }
+        let mut bodies = self.receive_all(&call.volume, &parts, source).await?;
+        for (part, body) in parts.iter().zip(&bodies) {
+            let proposal = part.proposal(&call.volume, &grant.name);
+            let body = part.has_content.then_some(body);
+            self.backend.approve(proposal, body).await?;
+        }
+        let grant = self.check_write_scope(call, &parts)?;
+        let leader = self.find_leader(call, &grant, &subjects, bodies.first_mut());
+        if let Some(mut leader) = leader.await? {
+            let sent = parts.iter().zip(bodies);
+            let sent = sent.filter_map(|(part, body)| part.has_content.then_some(body));
+            let sent: Vec<_> = sent.collect();
+            return (leader.ask(call, ForwardedOperation::Write(operation), &sent)).await;
+        }
+        let target = (&call.volume, call.demand);
+        self.backend.write(&grant, target, operation, bodies).await
+    }
+
+    /// Returns a body for each change, which is empty unless the change has content.
+    async fn receive_all(
+        &self,
+        volume: &VolumeName,
+        parts: &[WritePart<'_>],
+        source: &mut dyn UploadSource,
+    ) -> FilesResult<Vec<ReceivedBody>> {
+        let (mut bodies, mut small_bytes) = (Vec::new(), 0);
+        for part in parts {
+            let create_file = async {
+                let slot = self.upload_slots.try_acquire();
+                let slot = slot.map_err(|_| FilesError::TooManyUploads)?;
+                Ok((self.backend.create_upload(volume).await?, slot))
+            };
+            let body = match part.has_content {
+                true => ReceivedBody::receive(source, create_file).await?,
+                false => ReceivedBody::default(),
+            };
+            if body.size() <= LARGE_FILE_THRESHOLD {
+                small_bytes += body.size();
+            }
+            if small_bytes > error::BATCH_BYTES_MAX {
+                return Err(FilesError::BatchTooLarge);
+            }
+            bodies.push(body);
+        }
+        Ok(bodies)
+    }
+
+    fn check_write_scope(
+        &self,
+        call: &FilesCall,
+        parts: &[WritePart<'_>],
+    ) -> FilesResult<AccessGrant> {
+        let client = (&call.credentials, AccessRights::Write);
+        self.check_scope(
+            client,
+            &call.volume,
+            parts.iter().flat_map(WritePart::paths),
+        )
+    }
+
+    /// Steps 1 and 3 of a read, which fails if too few members answer.
+    async fn admit_read(
+        &self,
+        call: &mut FilesCall,
+        subject: FilesSubject<'_>,
+    ) -> FilesResult<AccessGrant> {
+        let client = (&call.credentials, AccessRights::Read);
+        let grant = self.check_scope(client, &call.volume, [subject.scope()])?;
+        if call.demand.level.waits() {
+            let report = self.backend.catch_up(&call.volume, subject, call.demand);
+            let report = call.consulted.insert(report.await?);
+            if !report.reached {
+                return Err(FilesError::TooFewAnswers(report.clone()));
+            }
+        }
+        Ok(grant)
+    }
+
+    /// Step 3 of a write, which then replaces the versions of other members instead of conflicting
+    /// with them. The write goes ahead even if too few answer.
+    async fn catch_up_for_write(
+        &self,
+        call: &mut FilesCall,
+        subjects: &[FilesSubject<'_>],
+    ) -> FilesResult<()> {
+        if call.demand.level.waits() {
+            // One question about the root covers all paths of a batch.
+            let subject = match subjects {
+                [only] => *only,
+                _ => FilesSubject::Path(VolumePath::ROOT),
+            };
+            let (started, level) = (Instant::now(), call.demand.level);
+            let timeout = CATCH_UP_MAX.min(call.demand.timeout / 4);
+            let demand = ConsistencyDemand { level, timeout };
+            self.backend.catch_up(&call.volume, subject, demand).await?;
+            call.demand.timeout -= started.elapsed().min(timeout);
+        }
+        Ok(())
+    }
+}

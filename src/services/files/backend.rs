@@ -1,0 +1,85 @@
+//! What the seven steps ask of the rest of the node. Nothing here checks the client.
+//!
+//! [`super::store`] is the node's implementation. The tests of the steps use one that records calls.
+
+use async_trait::async_trait;
+use tempfile::NamedTempFile;
+
+use super::error::FilesResult;
+use super::link::{ForwardedGrant, OfferOutcome};
+use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
+use super::upload::ReceivedBody;
+use crate::base::access::AccessGrant;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::control::wire::{LocateReport, ReplicaReport};
+use crate::fs::by_path::{PathChange, PathStatus};
+use crate::services::approval::WriteProposal;
+
+#[async_trait]
+pub(super) trait FilesBackend: Send + Sync {
+    /// Returns what a token permits, or `None` if the token is not valid. Does not block.
+    fn authorize(&self, token: &str) -> Option<AccessGrant>;
+
+    /// Returns whether a member may write, and thus pass on the writes of its clients.
+    fn may_write(&self, member: NodeId) -> bool;
+
+    /// Fails if the node takes no writes, or the level exceeds the cell.
+    fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
+
+    /// Brings the newest version of a path here, or the list of objects.
+    async fn catch_up(
+        &self,
+        volume: &VolumeName,
+        subject: FilesSubject<'_>,
+        demand: ConsistencyDemand,
+    ) -> FilesResult<ReplicaReport>;
+
+    /// Fails if the write of a file among the changes cannot succeed now.
+    async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()>;
+
+    /// Creates a file for long content, on the disk of the volume.
+    async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile>;
+
+    /// Lets the `--before-accept` command refuse a change.
+    async fn approve(&self, change: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()>;
+
+    /// Returns the members that store a volume, one of which leads each key.
+    fn hosts(&self, volume: &VolumeName) -> Vec<NodeId>;
+
+    /// Asks a member, which may be this node, to lead.
+    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> OfferOutcome;
+
+    async fn stat(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        path: VolumePath,
+        at: Option<String>,
+    ) -> FilesResult<PathStatus>;
+
+    async fn read(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        target: ReadTarget,
+    ) -> FilesResult<PathContents>;
+
+    async fn locate(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        path: VolumePath,
+    ) -> FilesResult<LocateReport>;
+
+    /// Judges the conditions, applies the operation and waits for the level. Each change has a body,
+    /// which is empty unless the change has content.
+    async fn write(
+        &self,
+        grant: &AccessGrant,
+        target: (&VolumeName, ConsistencyDemand),
+        operation: WriteOperation,
+        bodies: Vec<ReceivedBody>,
+    ) -> FilesResult<WriteReceipt>;
+}

@@ -1,0 +1,175 @@
+//! Why an operation on files or objects failed, and the limits behind some of the reasons.
+//!
+//! An error is plain data, so a leader can send it back. It names the situation; the gateway chooses
+//! the code and the advice of its protocol.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::cid::Cid;
+use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
+use crate::control::failure::CommandError;
+use crate::control::wire::ReplicaReport;
+use crate::fs::by_path::{PathError, PathRefusal};
+use crate::model::history::HistoryError;
+use crate::services::volumes::large_file_index::LargeFileIndexError;
+use crate::volume::error::VolumeError;
+
+/// The longest file or object.
+pub(crate) const CONTENT_BYTES_MAX: u64 = 1 << 40;
+/// The most uploads into temporary files at once.
+pub(super) const UPLOADS_MAX: usize = 64;
+/// The most changes in one commit.
+pub(super) const BATCH_CHANGES_MAX: usize = 10_000;
+/// The most bytes in the small files of a batch, which pass through memory together.
+pub(super) const BATCH_BYTES_MAX: u64 = 256 << 20;
+
+/// The result of an operation of [`super::Files`].
+pub(crate) type FilesResult<T> = Result<T, FilesError>;
+
+/// Why an operation failed. Nothing has changed, unless the variant says otherwise.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum FilesError {
+    #[error("the request has no token")]
+    NoToken,
+    #[error("the token is unknown, expired or revoked")]
+    InvalidToken,
+    /// Holds the way to write access.
+    #[error("the token can only read here")]
+    ReadOnlyToken(String),
+    /// Holds the volume and the path that the token covers.
+    #[error("the request lies outside the token's volume or path")]
+    OutOfScope(Option<VolumeName>, VolumePath),
+    #[error("this node is read-only")]
+    ReadOnlyNode,
+    /// The node is leaving the cell, or stopping.
+    #[error("{0}")]
+    NodeGoing(String),
+    /// A read at a level has not seen the versions of enough members.
+    #[error("the versions of {} of {} nodes are here; the level needs {}", .0.durable, .0.nodes, .0.required)]
+    TooFewAnswers(ReplicaReport),
+    /// Holds the message of the `--before-accept` command.
+    #[error("{0}")]
+    NotApproved(String),
+    #[error("a batch has 1 to {BATCH_CHANGES_MAX} changes")]
+    BatchLength,
+    #[error("the small files of a batch exceed the limit of {BATCH_BYTES_MAX} bytes")]
+    BatchTooLarge,
+    #[error("the body is longer than the limit of {CONTENT_BYTES_MAX} bytes")]
+    ContentTooLong,
+    #[error("the node has reached its limit of {UPLOADS_MAX} large uploads at once")]
+    TooManyUploads,
+    #[error("the upload stalled")]
+    UploadStalled,
+    #[error("the upload broke off: {0}")]
+    UploadBroken(String),
+    /// No single node can judge the batch at the level `leader`.
+    #[error("the paths of the batch have different leaders")]
+    SeveralLeaders,
+    /// See [`super::OldLeader`].
+    #[error("the leader runs release 0.1.0, which takes only single HTTP requests")]
+    LeaderTooOld,
+    /// The leader may or may not have applied the operation.
+    #[error("the connection to the leader broke: {0}")]
+    LeaderLost(String),
+    /// The leader may or may not have applied the operation.
+    #[error("the leader has not answered in time")]
+    LeaderSilent,
+    #[error("there is no volume {0}")]
+    NoVolume(VolumeName),
+    #[error("volume {0} is removing purged content")]
+    Purging(VolumeName),
+    /// An entry is missing or in the way, or a condition does not hold.
+    #[error(transparent)]
+    Path(#[from] PathRefusal),
+    /// Holds the type of a special file.
+    #[error("/{0} is a {1}, which has no content")]
+    NoContent(VolumePath, String),
+    #[error("there is no object {0} in volume {1}")]
+    NoObject(Cid, VolumeName),
+    /// The object is listed, but no connected node has its content.
+    #[error("{0}")]
+    ObjectUnavailable(String),
+    /// The content of an object does not have the expected id.
+    #[error("{0}")]
+    WrongId(String),
+    /// The revision of a read names no state.
+    #[error("{0}")]
+    UnknownRevision(String),
+    #[error("the path did not exist at that time")]
+    BeforeFirstState,
+    /// The retention policy has removed the state of the revision.
+    #[error("{0}")]
+    StateExpired(String),
+    #[error("{}", VolumeError::Expired)]
+    ContentExpired,
+    #[error("{}", VolumeError::Purged)]
+    ContentPurged,
+    #[error("the disk of the node is full")]
+    DiskFull,
+    /// The node failed, or has refused the call as it would refuse a command.
+    #[error(transparent)]
+    Node(#[from] CommandError),
+}
+
+impl FilesError {
+    pub(super) fn failed(error: impl std::fmt::Display) -> Self {
+        Self::Node(CommandError::failed(error))
+    }
+}
+
+impl From<PathError> for FilesError {
+    fn from(error: PathError) -> Self {
+        match error {
+            PathError::Refused(refusal) => refusal.into(),
+            PathError::History(error) => error.into(),
+            PathError::Volume(error) => error.into(),
+        }
+    }
+}
+
+impl From<HistoryError> for FilesError {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Records(_) => Self::failed(error),
+            HistoryError::Expired { .. } => Self::StateExpired(error.to_string()),
+            HistoryError::BeforeFirst { .. } | HistoryError::Empty => Self::BeforeFirstState,
+            _ => Self::UnknownRevision(error.to_string()),
+        }
+    }
+}
+
+impl From<VolumeError> for FilesError {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            error if error.is_full() => Self::DiskFull,
+            VolumeError::ReadOnly => Self::ReadOnlyNode,
+            VolumeError::Expired => Self::ContentExpired,
+            VolumeError::Purged => Self::ContentPurged,
+            VolumeError::Stopped => Self::NodeGoing(error.to_string()),
+            error => Self::failed(error),
+        }
+    }
+}
+
+impl From<LargeFileIndexError> for FilesError {
+    fn from(error: LargeFileIndexError) -> Self {
+        match error {
+            error if error.is_full() => Self::DiskFull,
+            LargeFileIndexError::HashMismatch(_) => Self::WrongId(error.to_string()),
+            error => Self::failed(error),
+        }
+    }
+}
+
+/// For errors of the node's own disk.
+impl From<io::Error> for FilesError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::DiskFull,
+            _ => Self::failed(format!("the disk of the node failed: {error}")),
+        }
+    }
+}

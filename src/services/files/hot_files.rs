@@ -1,0 +1,72 @@
+//! Small files that clients have read, so that a repeated read needs no blocking thread.
+//!
+//! Invariant: an entry answers only while the volume has the very view that the entry was read from.
+
+use std::sync::{Arc, Mutex, Weak};
+
+use bytes::Bytes;
+
+use super::operation::{PathContents, StoredContent};
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::VolumeName;
+use crate::base::limit::SMALL_FILE_BYTES_MAX;
+use crate::base::listing::EntryDescription;
+use crate::base::path::VolumePath;
+use crate::base::sync::lock;
+use crate::fs::by_path::PathVisibility;
+use crate::volume::view::{HeadInfo, View};
+
+const CAPACITY_BYTES: usize = 16 << 20;
+/// An estimate of an entry's memory besides its content and path.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+pub(super) type HotFileKey = (VolumeName, VolumePath, PathVisibility);
+
+#[derive(Debug)]
+struct HotFile {
+    /// Identifies the view. The weak reference keeps the address from being used again.
+    heads: Weak<Vec<HeadInfo>>,
+    description: EntryDescription,
+    version: Option<String>,
+    bytes: Bytes,
+}
+
+#[derive(Debug)]
+pub(crate) struct HotFileCache(Mutex<BytesLru<HotFileKey, HotFile>>);
+
+impl Default for HotFileCache {
+    fn default() -> Self {
+        Self(Mutex::new(BytesLru::new(CAPACITY_BYTES)))
+    }
+}
+
+impl HotFileCache {
+    pub(super) fn get(&self, key: &HotFileKey, view: &View) -> Option<PathContents> {
+        let mut files = lock(&self.0);
+        let file = (files.get(key)).filter(|it| it.heads.as_ptr() == Arc::as_ptr(&view.heads))?;
+        Some(PathContents::File {
+            description: file.description.clone(),
+            version: file.version.clone(),
+            content: StoredContent::Buffered(file.bytes.clone()),
+        })
+    }
+
+    pub(super) fn put(&self, key: HotFileKey, view: &View, contents: &PathContents) {
+        if let PathContents::File {
+            description,
+            version,
+            content: StoredContent::Buffered(bytes),
+        } = contents
+            && description.size <= SMALL_FILE_BYTES_MAX
+        {
+            let weight = bytes.len() + key.1.as_bytes().len() + ENTRY_OVERHEAD_BYTES;
+            let file = HotFile {
+                heads: Arc::downgrade(&view.heads),
+                description: description.clone(),
+                version: version.clone(),
+                bytes: bytes.clone(),
+            };
+            lock(&self.0).put(key, file, weight);
+        }
+    }
+}

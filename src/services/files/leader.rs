@@ -1,0 +1,241 @@
+//! Step 7 at both ends: finds the leader and hands it an operation, and serves such an operation.
+//!
+//! Invariants: a write leaves this node only after all of it has arrived and is approved. The leader
+//! runs the steps again, and never forwards what was forwarded.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
+
+use super::Files;
+use super::call::{ClientCredentials, FilesCall, OldLeader, VouchedGrant};
+use super::error::{FilesError, FilesResult};
+use super::link::{
+    ACCEPTED, ForwardHttp, ForwardOperation, ForwardedGrant, ForwardedOperation, LeaderLink,
+    LeaderStream, OfferOutcome,
+};
+use super::operation::{FilesSubject, PathContents, ReadTarget};
+use super::upload::ReceivedBody;
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::timeouts;
+use crate::network::peers::limit_silence;
+use crate::network::request::{RequestStreams, RequestTable};
+use crate::services::levels::counting::rank_owners;
+
+/// The timeout grows by a second for each this many bytes that the leader has to receive and store.
+const SLOWEST_BYTES_PER_SECOND: u64 = 256 << 10;
+
+/// The HTTP gateway, which answers the requests that nodes of release 0.1.0 forward.
+#[async_trait]
+pub(crate) trait OldSenderHandler: Send + Sync {
+    /// Answers one HTTP request as if its client had shown `credentials`.
+    async fn serve_forwarded(
+        self: Arc<Self>,
+        stream: Box<dyn LeaderStream>,
+        credentials: ClientCredentials,
+    ) -> io::Result<()>;
+}
+
+/// Returns the first owner among `members`, on which all subjects must agree.
+fn common_leader(
+    volume: &VolumeName,
+    subjects: &[FilesSubject<'_>],
+    members: &[NodeId],
+) -> FilesResult<Option<NodeId>> {
+    let owners = |it: &FilesSubject<'_>| rank_owners(volume, &it.key(), members.to_vec());
+    let mut leaders = subjects.iter().flat_map(|it| owners(it).into_iter().next());
+    let first = leaders.next();
+    match leaders.all(|other| Some(other) == first) {
+        true => Ok(first),
+        false => Err(FilesError::SeveralLeaders),
+    }
+}
+
+fn leader_timeout(demand: ConsistencyDemand, bodies: &[ReceivedBody]) -> Duration {
+    let bytes: u64 = bodies.iter().map(ReceivedBody::size).sum();
+    demand.timeout + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND)
+}
+
+fn leader_lost(error: io::Error) -> FilesError {
+    FilesError::LeaderLost(error.to_string())
+}
+
+/// A leader that has accepted, and waits for the operation.
+pub(super) struct AcceptedLeader(NodeId, LeaderLink);
+
+impl AcceptedLeader {
+    /// Sends the operation with the content of its writes, and returns the leader's result.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &mut self,
+        call: &mut FilesCall,
+        operation: ForwardedOperation,
+        bodies: &[ReceivedBody],
+    ) -> FilesResult<T> {
+        let (Self(leader, link), demand) = (self, call.demand);
+        let exchange = async {
+            link.send_json((demand, operation)).await?;
+            // A leader that refuses early stops reading, and its answer says why.
+            if link.send_bodies(bodies).await.is_err() {
+                let _perhaps_closed = link.finish().await;
+            }
+            link.receive_json().await
+        };
+        let answer = timeout(leader_timeout(demand, bodies), exchange).await;
+        let answer = (answer.map_err(|_| FilesError::LeaderSilent)?).map_err(leader_lost)?;
+        call.leader = Some(*leader);
+        answer
+    }
+
+    pub(super) async fn read(
+        mut self,
+        call: &mut FilesCall,
+        target: ReadTarget,
+    ) -> FilesResult<PathContents> {
+        let mut contents = (self.ask(call, ForwardedOperation::Read(target), &[])).await?;
+        if let PathContents::File {
+            description,
+            content,
+            ..
+        } = &mut contents
+        {
+            let received = self.1.receive_content(description.size).await;
+            *content = received.map_err(leader_lost)?;
+        }
+        Ok(contents)
+    }
+}
+
+impl Files {
+    /// Connects to the first owner that accepts. Returns `None` if this node is to answer, which it
+    /// also does if no owner accepts. An [`OldLeader`] takes `body` with it.
+    pub(super) async fn find_leader(
+        &self,
+        call: &mut FilesCall,
+        grant: &AccessGrant,
+        subjects: &[FilesSubject<'_>],
+        body: Option<&mut ReceivedBody>,
+    ) -> FilesResult<Option<AcceptedLeader>> {
+        let is_forwarded = matches!(call.credentials, ClientCredentials::Forwarded(_));
+        if call.demand.level != ConsistencyLevel::Leader || is_forwarded {
+            return Ok(None);
+        }
+        let grant = ForwardedGrant {
+            name: grant.name.clone(),
+            may_write: grant.rights >= AccessRights::Write,
+            volume: call.volume.clone(),
+            path: grant.path.as_bytes().to_vec(),
+        };
+        let mut candidates = self.backend.hosts(&call.volume);
+        while let Some(owner) = common_leader(&call.volume, subjects, &candidates)? {
+            match self.backend.offer(owner, &grant).await {
+                OfferOutcome::LeadsHere => break,
+                OfferOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
+                OfferOutcome::AcceptedHttp(stream) => {
+                    let body = body.map(std::mem::take).unwrap_or_default();
+                    call.old_leader = Some(OldLeader {
+                        timeout: leader_timeout(call.demand, std::slice::from_ref(&body)),
+                        stream,
+                        body,
+                    });
+                    return Err(FilesError::LeaderTooOld);
+                }
+                OfferOutcome::Declined => candidates.retain(|it| *it != owner),
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve_streams(self, Self::serve_operation);
+        table.serve_streams(self, Self::serve_http);
+    }
+
+    /// Lets this node lead. The volumes must be open by then.
+    pub(crate) fn begin_leading(&self, old_senders: Weak<dyn OldSenderHandler>) {
+        self.old_senders.get_or_init(|| old_senders);
+    }
+
+    async fn serve_operation(
+        self: Arc<Self>,
+        sender: NodeId,
+        ForwardOperation(grant): ForwardOperation,
+        RequestStreams { to, from }: RequestStreams,
+    ) -> io::Result<()> {
+        let link = LeaderLink(Box::new(tokio::io::join(from, to)));
+        self.lead(sender, grant, link).await
+    }
+
+    async fn serve_http(
+        self: Arc<Self>,
+        sender: NodeId,
+        ForwardHttp(grant): ForwardHttp,
+        RequestStreams { mut to, from }: RequestStreams,
+    ) -> io::Result<()> {
+        let credentials = self.accept_lead(sender, &grant)?;
+        let gateway = self.old_senders.get().and_then(Weak::upgrade);
+        let gateway = gateway.ok_or(io::ErrorKind::NotConnected)?;
+        to.write_u8(ACCEPTED).await?;
+        let stream = Box::new(tokio::io::join(from, to));
+        gateway.serve_forwarded(stream, credentials).await
+    }
+
+    /// Returns the credentials of a sender's client, or fails if this node cannot lead.
+    fn accept_lead(&self, sender: NodeId, grant: &ForwardedGrant) -> io::Result<ClientCredentials> {
+        if self.old_senders.get().is_none() {
+            return Err(io::Error::other("the node is starting"));
+        }
+        (self.backend.check_write(ConsistencyLevel::Leader)).map_err(io::Error::other)?;
+        // A read-only member must not gain the right to write by vouching for a client.
+        let rights = match grant.may_write && self.backend.may_write(sender) {
+            true => AccessRights::Write,
+            false => AccessRights::Read,
+        };
+        Ok(ClientCredentials::Forwarded(VouchedGrant(AccessGrant {
+            volume: Some(grant.volume.clone()),
+            path: VolumePath::new(&grant.path).map_err(io::Error::other)?,
+            ..AccessGrant::unscoped(&grant.name, rights)
+        })))
+    }
+
+    /// Accepts an offer, and answers its operation.
+    pub(super) async fn lead(
+        &self,
+        sender: NodeId,
+        grant: ForwardedGrant,
+        mut link: LeaderLink,
+    ) -> io::Result<()> {
+        let credentials = self.accept_lead(sender, &grant)?;
+        link.0.write_u8(ACCEPTED).await?;
+        let (demand, operation) = limit_silence(timeouts::TRANSFER, link.receive_json()).await??;
+        let call = &mut FilesCall::new(credentials, grant.volume, demand);
+        match operation {
+            ForwardedOperation::Stat(path, at) => {
+                link.send_json(self.stat(call, path, at).await).await?;
+            }
+            ForwardedOperation::Write(operation) => {
+                let result = self.write(call, operation, &mut link).await;
+                link.send_json(result).await?;
+            }
+            ForwardedOperation::Read(target) => {
+                let mut result = self.read(call, target).await;
+                let content = match &mut result {
+                    Ok(PathContents::File { content, .. }) => Some(std::mem::take(content)),
+                    _ => None,
+                };
+                link.send_json(result).await?;
+                if let Some(content) = content {
+                    link.serve_content(content).await?;
+                }
+            }
+        }
+        link.finish().await
+    }
+}

@@ -1,0 +1,179 @@
+//! Reads, stores, lists and deletes objects, after the checks.
+//!
+//! Invariant: a read token gets nothing by id that clones leave out, and cannot tell such content
+//! from missing content. Threads: the runtime, with disk access on blocking threads.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::{FilesError, FilesResult};
+use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
+use super::store::{FilesStore, LocalWrite};
+use super::upload::ReceivedBody;
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::cid::Cid;
+use crate::base::id::VolumeName;
+use crate::base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
+use crate::base::path::VolumePath;
+use crate::control::wire::ObjectQuery;
+use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
+use crate::services::objects::SharedObjectBytes;
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::storage::chunk::Sha256;
+use crate::volume::Volume;
+
+fn describe(id: Cid, size: u64, time_ms: u64) -> EntryDescription {
+    EntryDescription {
+        kind: "object".into(),
+        size,
+        modified: i64::try_from(time_ms / 1000).unwrap_or(i64::MAX),
+        etag: id.to_string(),
+    }
+}
+
+impl FilesStore {
+    fn catalog_entry(&self, volume: &Volume, id: Cid) -> Option<CatalogEntry> {
+        match id {
+            Cid::File(sha256) => self.objects.catalog.entry(volume.name(), &sha256),
+            Cid::Git(_) => None,
+        }
+    }
+
+    pub(super) async fn read_object(
+        self: &Arc<Self>,
+        grant: &AccessGrant,
+        volume: Arc<Volume>,
+        id: Cid,
+    ) -> FilesResult<PathContents> {
+        let not_found = || FilesError::NoObject(id, volume.name().clone());
+        let listed = self.catalog_entry(&volume, id);
+        if listed.is_some_and(|entry| entry.fate == ObjectFate::Deleted)
+            || listed.is_none()
+                && grant.rights == AccessRights::Read
+                && self.is_unexported(volume.clone(), id).await?
+        {
+            return Err(not_found());
+        }
+        let opened = match id {
+            Cid::File(sha256) => (self.objects.open_by_sha256(&volume, Sha256(sha256)).await)
+                .map(StoredContent::Streamed),
+            Cid::Git(id) => (self.objects.find_git_object(&volume, id).await).map(|(object, _)| {
+                StoredContent::Buffered(Bytes::from_owner(SharedObjectBytes(object.data)))
+            }),
+        };
+        let content = opened.map_err(|failure| match listed {
+            None => not_found(),
+            Some(_) => FilesError::ObjectUnavailable(failure.to_string()),
+        })?;
+        Ok(PathContents::File {
+            description: describe(id, content.size(), 0),
+            version: None,
+            content,
+        })
+    }
+
+    async fn is_unexported(self: &Arc<Self>, volume: Arc<Volume>, id: Cid) -> FilesResult<bool> {
+        self.on_disk(move |store| {
+            Ok(match id {
+                // A file that only other nodes know may belong to a commit that has not arrived.
+                Cid::File(sha256) => {
+                    store.objects.object_head(&volume, sha256)?.is_none()
+                        || !volume.unexported_files(vec![Sha256(sha256)])?.is_empty()
+                }
+                Cid::Git(id) => {
+                    volume.publish_main()?;
+                    !volume.unexported_objects(vec![id])?.is_empty()
+                }
+            })
+        })
+        .await
+    }
+
+    pub(super) fn list_objects(&self, volume: &VolumeName, page: &ListingQuery) -> PathContents {
+        let list = |entry: CatalogEntry| {
+            let description = describe(Cid::File(entry.sha256), entry.len, entry.time_ms);
+            let name = VolumePath::new(description.etag.as_bytes()).unwrap_or_default();
+            PageEntry { name, description }
+        };
+        let (entries, has_more) = self.objects.catalog.list(volume, page);
+        PathContents::Directory(ListingPage {
+            entries: entries.into_iter().map(list).collect(),
+            has_more,
+            version: None,
+        })
+    }
+
+    pub(super) async fn store_object(
+        self: &Arc<Self>,
+        volume: Arc<Volume>,
+        expected: Option<Cid>,
+        body: ReceivedBody,
+    ) -> FilesResult<LocalWrite> {
+        let expected = match expected {
+            Some(Cid::File(sha256)) => Some(Sha256(sha256)),
+            Some(id) => return Err(FilesError::WrongId(format!("{id} names a git object"))),
+            None => None,
+        };
+        let (index, into) = (self.objects.open_large_file_index(&volume), volume.clone());
+        let index = index.await?;
+        let add = move |it: &Self| Ok(index.add_expecting(it.spool(&into, body)?, expected)?);
+        let head = self.on_disk(add).await?;
+        let id = Cid::File(head.sha256.0);
+        let known = self.catalog_entry(&volume, id);
+        let written = WrittenEntry {
+            is_created: known.is_none_or(|entry| entry.fate == ObjectFate::Deleted),
+            etag: Some(id.to_string()),
+        };
+        let object = (head.sha256, head.len);
+        (self.record(&volume, object, ObjectFate::Replicated, written)).await
+    }
+
+    pub(super) async fn delete_object(
+        &self,
+        volume: &Arc<Volume>,
+        id: Cid,
+    ) -> FilesResult<LocalWrite> {
+        let not_found = || FilesError::NoObject(id, volume.name().clone());
+        let Cid::File(sha256) = id else {
+            return Err(not_found());
+        };
+        let known = self.catalog_entry(volume, id);
+        let len = match known {
+            Some(entry) => entry.len,
+            // The entry may still be on its way, and content of the first release has none.
+            None => {
+                let volume = Some(volume.name().clone());
+                let found = self.objects.object(ObjectQuery { volume, id }).await;
+                found.map_err(|_| not_found())?.length
+            }
+        };
+        let (object, written) = ((Sha256(sha256), len), WrittenEntry::default());
+        let mut done = (self.record(volume, object, ObjectFate::Deleted, written)).await?;
+        let was_deleted = known.is_some_and(|entry| entry.fate == ObjectFate::Deleted);
+        done.missing = was_deleted.then(not_found);
+        Ok(done)
+    }
+
+    async fn record(
+        &self,
+        volume: &Volume,
+        object: (Sha256, u64),
+        fate: ObjectFate,
+        written: WrittenEntry,
+    ) -> FilesResult<LocalWrite> {
+        let entry = self.objects.record_object(volume, object, fate).await?;
+        Ok(LocalWrite {
+            receipt: WriteReceipt {
+                entries: vec![written],
+                ..WriteReceipt::default()
+            },
+            claim: ReplicaClaim {
+                volume: volume.name().clone(),
+                heads: Vec::new(),
+                items: vec![ReplicaItem::Object(entry)],
+            },
+            missing: None,
+        })
+    }
+}

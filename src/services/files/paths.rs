@@ -1,0 +1,209 @@
+//! Reads and commits by path, after the checks.
+//!
+//! Invariant: large content is durable in the chunk store before the commit that names it. Threads:
+//! the runtime, with disk access on blocking threads.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::{FilesError, FilesResult};
+use super::hot_files::HotFileKey;
+use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
+use super::store::{FilesStore, LocalWrite};
+use super::upload::ReceivedBody;
+use crate::base::access::AccessGrant;
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::content::ContentReader;
+use crate::base::id::VolumeName;
+use crate::base::listing::ListingQuery;
+use crate::base::path::VolumePath;
+use crate::fs::by_path::{
+    self, EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
+};
+use crate::fs::history_tip;
+use crate::model::record::model::FileKind;
+use crate::services::levels::wire::ReplicaItem;
+use crate::services::objects::SharedObjectBytes;
+use crate::services::volumes::large_file_index::head_id;
+use crate::volume::Volume;
+use crate::volume::inode::InodeContent;
+
+/// Reads a large file, and fetches missing chunks from other nodes.
+struct LargeFileReader {
+    volume: Arc<Volume>,
+    content: InodeContent,
+}
+
+impl ContentReader for LargeFileReader {
+    fn len(&self) -> u64 {
+        self.content.len()
+    }
+
+    fn read(&mut self, at: u64, max_len: usize) -> io::Result<Bytes> {
+        let len = u32::try_from(max_len).unwrap_or(u32::MAX);
+        let read = || self.volume.read(&self.content, at, len);
+        (self.volume.retry_with_fetch(read).map(Bytes::from)).map_err(io::Error::other)
+    }
+}
+
+impl FilesStore {
+    pub(super) async fn read_path(
+        self: &Arc<Self>,
+        volume: Arc<Volume>,
+        key: HotFileKey,
+        at: Option<String>,
+        page: ListingQuery,
+    ) -> FilesResult<PathContents> {
+        if at.is_none()
+            && let Some(view) = volume.view_if_settled()
+            && let Some(contents) = self.hot_files.get(&key, &view)
+        {
+            return Ok(contents);
+        }
+        self.on_disk(move |store| {
+            let (_, path, visibility) = &key;
+            let reader = store.open_reader(&volume, (path, at.as_deref()), *visibility)?;
+            let contents = read_contents(&volume, &reader, path, &page)?;
+            if at.is_none() {
+                store.hot_files.put(key, &reader.view, &contents);
+            }
+            Ok(contents)
+        })
+        .await
+    }
+
+    /// Makes one durable commit of a batch. Blocking.
+    pub(super) fn commit(
+        &self,
+        grant: &AccessGrant,
+        name: &VolumeName,
+        batch: Vec<(PathChange, ReceivedBody)>,
+        level: ConsistencyLevel,
+    ) -> FilesResult<LocalWrite> {
+        // The node may have begun to leave during the upload.
+        self.check_takes_writes()?;
+        let (creates_volume, removes_source) = match batch.as_slice() {
+            [(only, _)] => match only.edit {
+                PathEdit::MakeDirectory(_) => (only.path.is_root(), false),
+                PathEdit::Delete { .. } | PathEdit::Transfer { is_copy: false, .. } => {
+                    (false, true)
+                }
+                _ => (false, false),
+            },
+            _ => (false, false),
+        };
+        let volume = match self.volume(name) {
+            Err(_) if creates_volume => self.volumes.open(name)?,
+            found => found?,
+        };
+        let (mut changes, mut results) = (Vec::new(), Vec::new());
+        for (change, body) in batch {
+            let (is_write, to) = (
+                matches!(change.edit, PathEdit::Write(_)),
+                change.destination(),
+            );
+            // A lazy rename or copy does not examine the large files that it concerns.
+            let counts_content = is_write || level.waits() && to.is_some();
+            results.push((to.unwrap_or(&change.path).clone(), counts_content));
+            let content = match is_write {
+                true => self.store_body(&volume, &change.path, body)?,
+                false => NewContent::Bytes(Vec::new()),
+            };
+            changes.push((change, content));
+        }
+        let request = EditRequest {
+            changes,
+            author: grant.name.clone(),
+            is_confined: !grant.path.is_root(),
+        };
+        let (created, view, missing) = match by_path::edit(&volume, request) {
+            Ok(done) => (done.created, done.view, None),
+            Err(missing @ PathError::Refused(PathRefusal::NotFound(_))) if removes_source => {
+                (vec![false], volume.view(), Some(missing.into()))
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let history = self.volumes.history(&volume);
+        let snapshot = history.current_snapshot(&history_tip(&view));
+        let mut receipt = WriteReceipt {
+            version: history.version_of(&snapshot)?,
+            ..WriteReceipt::default()
+        };
+        let mut claim = self.levels.claim_for((&volume, &view), None)?;
+        // Every member keeps the commits, but a large file counts only the members that keep it.
+        let (commits, mut needs_commits) = (std::mem::take(&mut claim.items), false);
+        for ((path, counts_content), is_created) in results.iter().zip(created) {
+            let etag = snapshot.find(path)?.map(|entry| entry.tag());
+            receipt.entries.push(WrittenEntry { is_created, etag });
+            let counted = counts_content.then_some(path);
+            for item in self.levels.claim_for((&volume, &view), counted)?.items {
+                match item {
+                    ReplicaItem::Commits => needs_commits = true,
+                    large => claim.items.push(large),
+                }
+            }
+        }
+        if needs_commits {
+            claim.items.splice(..0, commits);
+        }
+        Ok(LocalWrite {
+            receipt,
+            claim,
+            missing,
+        })
+    }
+
+    /// Stores a body in chunks if the path's threshold calls for that.
+    fn store_body(
+        &self,
+        volume: &Arc<Volume>,
+        path: &VolumePath,
+        body: ReceivedBody,
+    ) -> FilesResult<NewContent> {
+        if body.size() > volume.large_threshold(path)? {
+            let index = self.volumes.large_file_index(volume)?;
+            let head = index.add_expecting(self.spool(volume, body)?, None)?;
+            return Ok(NewContent::Large(head_id(&head)));
+        }
+        Ok(NewContent::Bytes(match body {
+            ReceivedBody::Buffered(bytes) => bytes,
+            ReceivedBody::Spooled(file, _) => std::fs::read(file)?,
+        }))
+    }
+}
+
+fn read_contents(
+    volume: &Arc<Volume>,
+    reader: &PathReader,
+    path: &VolumePath,
+    page: &ListingQuery,
+) -> FilesResult<PathContents> {
+    let entry = reader.require(path)?;
+    if let Some(dir) = entry.dir {
+        return Ok(PathContents::Directory(reader.list((path, dir), page)?));
+    }
+    let description = reader.describe(&entry)?;
+    volume.check_readable(entry.kind, entry.blob)?;
+    let content = match entry.kind {
+        FileKind::Large => StoredContent::Streamed(Box::new(LargeFileReader {
+            volume: volume.clone(),
+            content: InodeContent::Blob {
+                id: entry.blob,
+                len: description.size,
+                chunked: true,
+            },
+        })),
+        kind if kind.has_bytes() => {
+            let bytes = SharedObjectBytes(reader.snapshot.bytes(&entry.blob)?);
+            StoredContent::Buffered(Bytes::from_owner(bytes))
+        }
+        _ => return Err(FilesError::NoContent(path.clone(), description.kind.into())),
+    };
+    Ok(PathContents::File {
+        description,
+        version: reader.version()?,
+        content,
+    })
+}

@@ -1,0 +1,299 @@
+//! The node's [`FilesBackend`]: the other services behind the seven steps.
+//!
+//! [`super::paths`] and [`super::objects`] have the reads and writes themselves. Threads: the
+//! runtime, with disk access on blocking threads.
+
+use std::io::Write;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tempfile::{NamedTempFile, TempPath};
+use tokio::time::Instant;
+
+use super::backend::FilesBackend;
+use super::error::{FilesError, FilesResult};
+use super::hot_files::HotFileCache;
+use super::link::{self, ForwardedGrant, OfferOutcome};
+use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
+use super::upload::ReceivedBody;
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::config::NodeOptions;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::control::wire::{LocateReport, ReplicaReport};
+use crate::fs::by_path::{PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
+use crate::services::approval::{ApprovalService, WriteProposal};
+use crate::services::blocking::Blocking;
+use crate::services::levels::LevelService;
+use crate::services::levels::wire::ReplicaClaim;
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
+use crate::services::roles::RoleService;
+use crate::services::tokens::TokenService;
+use crate::services::volumes::VolumeService;
+use crate::volume::Volume;
+
+/// The handles of [`super::Files`]. Only the service can call its methods.
+pub(crate) struct FilesStore {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) tokens: Arc<TokenService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) levels: Arc<LevelService>,
+    pub(crate) approval: Arc<ApprovalService>,
+    pub(crate) hot_files: HotFileCache,
+}
+
+/// A read token sees what a clone has, which is not the ignored files.
+pub(super) fn visibility_of(grant: &AccessGrant) -> PathVisibility {
+    match grant.rights {
+        AccessRights::Read => PathVisibility::Clone,
+        _ => PathVisibility::Folder,
+    }
+}
+
+impl FilesStore {
+    pub(super) fn check_takes_writes(&self) -> FilesResult<()> {
+        if self.options.read_only || self.members.is_read_only {
+            return Err(FilesError::ReadOnlyNode);
+        }
+        match self.members.is_leaving() {
+            true => Err(FilesError::NodeGoing(
+                "this node is leaving the cell".into(),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn volume(&self, name: &VolumeName) -> FilesResult<Arc<Volume>> {
+        match self.volumes.get(name) {
+            Some(volume) if volume.has_applied_purges() => Ok(volume),
+            Some(_) => Err(FilesError::Purging(name.clone())),
+            None if self.volumes.open_failures().contains_key(name) => Err(FilesError::failed(
+                format!("volume {name} cannot be opened"),
+            )),
+            None => Err(FilesError::NoVolume(name.clone())),
+        }
+    }
+
+    /// Runs the part of an operation that may block.
+    pub(super) async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> FilesResult<T> + Send + 'static,
+    ) -> FilesResult<T> {
+        self.blocking(move |store| Ok(work(store))).await?
+    }
+
+    /// Opens the present with all finished writes to `path`, or the revision `at`. Blocking.
+    pub(super) fn open_reader(
+        &self,
+        volume: &Volume,
+        (path, at): (&VolumePath, Option<&str>),
+        visibility: PathVisibility,
+    ) -> FilesResult<PathReader> {
+        let source = (volume, self.volumes.history(volume));
+        Ok(PathReader::open(source, path, at, visibility)?)
+    }
+
+    /// Returns a body as a file in the volume's directory for uploads. Blocking.
+    pub(super) fn spool(&self, volume: &Arc<Volume>, body: ReceivedBody) -> FilesResult<TempPath> {
+        match body {
+            ReceivedBody::Spooled(path, _) => Ok(path),
+            ReceivedBody::Buffered(bytes) => {
+                let mut file = self.volumes.large_file_index(volume)?.create_temp_file()?;
+                file.as_file_mut().write_all(&bytes)?;
+                Ok(file.into_temp_path())
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl FilesBackend for Arc<FilesStore> {
+    fn authorize(&self, token: &str) -> Option<AccessGrant> {
+        self.tokens.authorize(token)
+    }
+
+    fn may_write(&self, member: NodeId) -> bool {
+        self.members.may_write(member)
+    }
+
+    fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()> {
+        self.check_takes_writes()?;
+        Ok(self.levels.check_level(level)?)
+    }
+
+    async fn catch_up(
+        &self,
+        volume: &VolumeName,
+        subject: FilesSubject<'_>,
+        ConsistencyDemand { level, timeout }: ConsistencyDemand,
+    ) -> FilesResult<ReplicaReport> {
+        let (levels, deadline) = (&self.levels, Instant::now() + timeout);
+        levels.check_level(level)?;
+        if let FilesSubject::Path(path) = subject {
+            return Ok(levels.catch_up((volume, path), level, deadline).await?);
+        }
+        let (members, copy) = (self.members.current(), |it| self.objects.copy_catalog(it));
+        Ok((levels.with_enough_members(members, (level, deadline), copy)).await)
+    }
+
+    async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
+        let (volume, mut writes) = (self.volume(volume)?, all.to_vec());
+        writes.retain(|change| matches!(change.edit, PathEdit::Write(_)));
+        let check = move |store: &FilesStore| {
+            writes.iter().try_for_each(|it| {
+                let reader =
+                    store.open_reader(&volume, (&it.path, None), PathVisibility::Folder)?;
+                Ok(reader.check_write(it)?)
+            })
+        };
+        self.on_disk(check).await
+    }
+
+    async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {
+        let volume = self.volume(volume)?;
+        self.on_disk(move |store| {
+            Ok(store
+                .volumes
+                .large_file_index(&volume)?
+                .create_temp_file()?)
+        })
+        .await
+    }
+
+    async fn approve(&self, mut it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
+        if self.options.before_accept.is_none() {
+            return Ok(());
+        }
+        // A short body gets a file of its own, which must outlive the command.
+        let copy;
+        it.size = body.map(ReceivedBody::size);
+        it.content = match body {
+            None => None,
+            Some(ReceivedBody::Spooled(path, _)) => Some(path.to_path_buf()),
+            Some(ReceivedBody::Buffered(bytes)) => {
+                let (volume, body) = (self.volume(&it.volume)?, bytes.clone());
+                let body = ReceivedBody::Buffered(body);
+                copy = (self.on_disk(move |store| store.spool(&volume, body))).await?;
+                Some(copy.to_path_buf())
+            }
+        };
+        (self.approval.before_accept(&it).await).map_err(FilesError::NotApproved)
+    }
+
+    fn hosts(&self, volume: &VolumeName) -> Vec<NodeId> {
+        let hosts = self.roles.hosts_of(volume);
+        hosts.iter().map(|it| it.node).collect()
+    }
+
+    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> OfferOutcome {
+        match self.members.peers() {
+            Some(peers) if member != self.members.id() => link::offer(peers, member, grant).await,
+            _ if self.check_takes_writes().is_ok() => OfferOutcome::LeadsHere,
+            _ => OfferOutcome::Declined,
+        }
+    }
+
+    async fn stat(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        path: VolumePath,
+        at: Option<String>,
+    ) -> FilesResult<PathStatus> {
+        let (volume, visibility) = (self.volume(volume)?, visibility_of(grant));
+        let stat = move |store: &FilesStore| {
+            let reader = store.open_reader(&volume, (&path, at.as_deref()), visibility)?;
+            Ok(reader.stat(&path)?)
+        };
+        self.on_disk(stat).await
+    }
+
+    async fn read(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        target: ReadTarget,
+    ) -> FilesResult<PathContents> {
+        let volume = self.volume(volume)?;
+        match target {
+            ReadTarget::Path { path, at, page } => {
+                let key = (volume.name().clone(), path, visibility_of(grant));
+                self.read_path(volume, key, at, page).await
+            }
+            ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
+            ReadTarget::Objects(page) => {
+                (self.on_disk(move |store| Ok(store.list_objects(volume.name(), &page)))).await
+            }
+        }
+    }
+
+    async fn locate(
+        &self,
+        grant: &AccessGrant,
+        volume: &VolumeName,
+        path: VolumePath,
+    ) -> FilesResult<LocateReport> {
+        let (volume, visibility) = (self.volume(volume)?, visibility_of(grant));
+        let mut report = self.levels.locate(volume.name(), &path).await?;
+        let is_hidden = self.on_disk(move |store| {
+            let reader = store.open_reader(&volume, (&path, None), visibility)?;
+            // Another member may have a file or a directory where this node has nothing.
+            Ok(reader.find(&path)?.is_none()
+                && (reader.hides(&path, false)? || reader.hides(&path, true)?))
+        });
+        if is_hidden.await? {
+            report.holders.clear();
+            report.nodes.iter_mut().for_each(|node| node.version = None);
+        }
+        Ok(report)
+    }
+
+    async fn write(
+        &self,
+        grant: &AccessGrant,
+        (volume, demand): (&VolumeName, ConsistencyDemand),
+        operation: WriteOperation,
+        mut bodies: Vec<ReceivedBody>,
+    ) -> FilesResult<WriteReceipt> {
+        let done = match operation {
+            WriteOperation::Paths(changes) => {
+                let (grant, volume) = (grant.clone(), volume.clone());
+                let batch = changes.into_iter().zip(bodies).collect();
+                (self.on_disk(move |it| it.commit(&grant, &volume, batch, demand.level))).await?
+            }
+            WriteOperation::StoreObject(id) => {
+                let body = bodies.pop().unwrap_or_default();
+                self.store_object(self.volume(volume)?, id, body).await?
+            }
+            WriteOperation::DeleteObject(id) => {
+                self.delete_object(&self.volume(volume)?, id).await?
+            }
+        };
+        let (mut receipt, started) = (done.receipt, Instant::now());
+        let deadline = started + demand.timeout;
+        receipt.replicas = (self
+            .levels
+            .confirm(&done.claim, demand.level, deadline, None))
+        .await;
+        receipt.waited = started.elapsed();
+        // A repeated deletion is refused only once the absence has reached the level.
+        done.missing
+            .filter(|_| receipt.replicas.reached)
+            .map_or(Ok(receipt), Err)
+    }
+}
+
+/// A write that is durable on this node.
+pub(super) struct LocalWrite {
+    /// Without the confirmations.
+    pub(super) receipt: WriteReceipt,
+    /// What the other members are to confirm.
+    pub(super) claim: ReplicaClaim,
+    /// What was to go was missing, perhaps because an earlier attempt has succeeded.
+    pub(super) missing: Option<FilesError>,
+}

@@ -1,0 +1,126 @@
+//! Receives the content of writes: short content into memory, and longer content into a temporary file.
+//!
+//! Invariants: an upload holds a few buffers however long it is, and an upload that breaks off
+//! leaves no file. Threads: the runtime, and a blocking thread for each long upload.
+
+use std::io::{self, Write};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use tempfile::{NamedTempFile, TempPath};
+use tokio::sync::mpsc::{Receiver, channel};
+use tokio_util::io::ReaderStream;
+
+use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
+use crate::base::limit::SMALL_FILE_BYTES_MAX;
+
+/// Buffers between the client and the disk.
+const QUEUED_BUFFERS: usize = 16;
+/// The disk starts to write each time that this much has arrived, which shortens the final sync.
+const WRITEBACK_BYTES: u64 = 8 << 20;
+/// Bytes per read of a temporary file.
+const READ_BYTES: usize = 256 << 10;
+
+/// The content of the writes in an operation, one after the other.
+#[async_trait]
+pub(crate) trait UploadSource: Send {
+    /// Returns whether the content may be so long that an early refusal is worth a second lookup.
+    fn is_long(&self) -> bool {
+        true
+    }
+
+    /// Returns the next bytes of the current write, or `None` at its end. A further call begins the
+    /// next write. A client that stalls gives the error `TimedOut`.
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>>;
+}
+
+/// Content that has arrived completely.
+#[derive(Debug)]
+pub(crate) enum ReceivedBody {
+    Buffered(Vec<u8>),
+    /// A temporary file without writers, and its length.
+    Spooled(TempPath, u64),
+}
+
+impl Default for ReceivedBody {
+    fn default() -> Self {
+        Self::Buffered(Vec::new())
+    }
+}
+
+impl ReceivedBody {
+    /// Reads one write from a source. `create_file` runs only if the content is long, and may return
+    /// a guard that is held until the content has arrived.
+    pub(super) async fn receive<G>(
+        source: &mut dyn UploadSource,
+        create_file: impl Future<Output = FilesResult<(NamedTempFile, G)>>,
+    ) -> FilesResult<Self> {
+        let mut start = Vec::new();
+        while start.len() as u64 <= SMALL_FILE_BYTES_MAX {
+            match source.next_buffer().await.map_err(upload_failed)? {
+                Some(buffer) => start.extend_from_slice(&buffer),
+                None => return Ok(Self::Buffered(start)),
+            }
+        }
+        let (file, _guard) = create_file.await?;
+        let (send, buffers) = channel(QUEUED_BUFFERS);
+        let writing = tokio::task::spawn_blocking(move || write_buffers(file, buffers));
+        let (mut next, mut len) = (Some(Bytes::from(start)), 0);
+        while let Some(buffer) = next {
+            len += buffer.len() as u64;
+            if len > CONTENT_BYTES_MAX {
+                return Err(FilesError::ContentTooLong);
+            }
+            // The writer stops only after an error, which is returned below.
+            if send.send(buffer).await.is_err() {
+                break;
+            }
+            next = source.next_buffer().await.map_err(upload_failed)?;
+        }
+        drop(send);
+        let path = writing.await.map_err(FilesError::failed)??;
+        Ok(Self::Spooled(path, len))
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Self::Buffered(bytes) => bytes.len() as u64,
+            Self::Spooled(_, len) => *len,
+        }
+    }
+
+    /// Reads the content again, for a leader. The stream may outlive the body.
+    pub(crate) fn replay(&self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+        Ok(match self {
+            Self::Buffered(bytes) => stream::iter([Ok(bytes.clone().into())]).boxed(),
+            Self::Spooled(path, _) => {
+                let file = tokio::fs::File::from_std(std::fs::File::open(path)?);
+                ReaderStream::with_capacity(file, READ_BYTES).boxed()
+            }
+        })
+    }
+}
+
+fn upload_failed(error: io::Error) -> FilesError {
+    match error.kind() {
+        io::ErrorKind::TimedOut => FilesError::UploadStalled,
+        _ => FilesError::UploadBroken(error.to_string()),
+    }
+}
+
+/// Writes the buffers until the channel closes. Dropping the result deletes the file.
+fn write_buffers(mut file: NamedTempFile, mut buffers: Receiver<Bytes>) -> io::Result<TempPath> {
+    let (mut written, mut flushed) = (0, 0);
+    while let Some(buffer) = buffers.blocking_recv() {
+        // The temporary file's own errors would name its path in the state directory.
+        file.as_file_mut().write_all(&buffer)?;
+        written += buffer.len() as u64;
+        if written - flushed >= WRITEBACK_BYTES {
+            crate::base::sys::start_writeback(file.as_file(), flushed..written);
+            flushed = written;
+        }
+    }
+    Ok(file.into_temp_path())
+}
