@@ -14,6 +14,7 @@ pub mod commit_time;
 pub mod compression;
 pub mod config;
 pub mod consistency;
+pub mod content;
 pub mod copy_number;
 pub mod dead_mount;
 pub mod descriptors;

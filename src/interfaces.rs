@@ -1,9 +1,9 @@
-//! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP [`api`], [`git`]
+//! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, [`git`]
 //! and [`lfs`], and the commands ([`cli`], [`export`]).
 //!
 //! An interface translates between its protocol and the services. It decides nothing itself.
 
-pub mod api;
+pub(crate) mod api;
 pub mod cli;
 pub mod export;
 pub mod fuse;

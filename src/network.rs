@@ -3,7 +3,7 @@
 //! the [`transfer`] of large files.
 
 pub mod feed;
-mod frame;
+pub(crate) mod frame;
 pub mod peers;
 pub(crate) mod replicated_set;
 pub mod replicator;

@@ -6,18 +6,13 @@
 //! Invariant: a commit is announced only after the commit is durable locally. Threads: a tokio
 //! runtime for sockets and child processes, a thread per volume, and the FUSE workers.
 
-mod api_host;
-pub(crate) mod forward;
-mod git_host;
 mod handlers;
 mod join;
-mod lfs_host;
-mod observer_host;
 mod restart;
 mod start;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
@@ -31,10 +26,6 @@ pub use start::run;
 pub(crate) struct NodeInner {
     services: Arc<Services>,
     folders: Arc<FolderTable>,
-    /// Answers the HTTP requests that other members forward.
-    api: OnceLock<std::sync::Weak<crate::interfaces::api::ApiGateway>>,
-    /// Small files that HTTP clients have read.
-    hot_files: api_host::HotFileCache,
     /// The folders that the previous process has handed over.
     inherited: Mutex<restart::InheritedMounts>,
     /// The prepared restart, if any.

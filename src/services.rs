@@ -6,6 +6,7 @@ pub(crate) mod approval;
 pub(crate) mod blocking;
 pub(crate) mod copies;
 pub(crate) mod events;
+pub(crate) mod files;
 pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod history;

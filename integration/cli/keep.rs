@@ -10,8 +10,8 @@ fn placement_commands_print_text_and_json() {
     let ask = |verb: &str| home.ok(&[&[verb][..], &at].concat());
     let told = ask("where");
     for part in [
-        "media/film  20 MB",
-        "a (5000 kB of 20 MB, not kept), b (all)",
+        "media/film  19.1 MiB",
+        "a (4.8 MiB of 19.1 MiB, not kept), b (all)",
         "and 2 files more",
         "unreachable: c",
     ] {
@@ -27,7 +27,7 @@ fn placement_commands_print_text_and_json() {
     let told = home.json(&[&["where", "--json"][..], &at].concat());
     assert_eq!(told["files"][0]["nodes"][1]["keeps"], true);
     assert_eq!(told["files"][0]["path"], "media/film");
-    assert!(ask("pin").contains("1 large file, 5000 kB of 20 MB here"));
+    assert!(ask("pin").contains("1 large file, 4.8 MiB of 19.1 MiB here"));
     assert!(ask("unpin").contains("1 large file"));
     let result = home.run(&[&["drop"][..], &at].concat());
     assert_eq!(result.code, 1);

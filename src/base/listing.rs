@@ -1,11 +1,13 @@
 //! Listings by path, as requested and answered over HTTP.
 
-use serde::Serialize;
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
 
 use super::path::VolumePath;
 
 /// Selects one page of a listing. Names are relative to the listed directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingQuery {
     /// Only names that start with these bytes.
     pub prefix: Vec<u8>,
@@ -18,11 +20,11 @@ pub struct ListingQuery {
 }
 
 /// The description of a file or directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryDescription {
     /// `file`, `directory`, `link`, or the name of a special file type.
     #[serde(rename = "type")]
-    pub kind: &'static str,
+    pub kind: Cow<'static, str>,
     /// The length of the content in bytes.
     pub size: u64,
     /// The modification time in seconds since 1970.
@@ -32,7 +34,7 @@ pub struct EntryDescription {
 }
 
 /// An entry of a listing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageEntry {
     /// The path from the listed directory.
     pub name: VolumePath,
@@ -42,7 +44,7 @@ pub struct PageEntry {
 }
 
 /// One page of a listing, sorted by the bytes of the names.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingPage {
     /// The entries.
     pub entries: Vec<PageEntry>,

@@ -13,6 +13,9 @@ use super::name::{EntryName, InvalidName};
 pub struct VolumePath(Vec<u8>);
 
 impl VolumePath {
+    /// The root of a volume.
+    pub const ROOT: &Self = &Self(Vec::new());
+
     /// Parses a path, dropping `.` components and leading, trailing and repeated slashes.
     ///
     /// # Errors

@@ -1,7 +1,9 @@
 //! The conditions of a request on the current version of a file, evaluated as in RFC 9110.
 
+use serde::{Deserialize, Serialize};
+
 /// The conditions of a request. Tags have no quotes; a weak tag starts with `W/`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestConditions {
     /// The tags of `If-Match`.
     pub if_match: Option<Vec<String>>,

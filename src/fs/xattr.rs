@@ -303,7 +303,7 @@ pub(super) fn is_privileged(i: &VolumeInode) -> bool {
 }
 
 /// Returns the total size of attribute names and values.
-fn total_size(all: &BTreeMap<XattrName, Vec<u8>>) -> usize {
+pub(super) fn total_size(all: &BTreeMap<XattrName, Vec<u8>>) -> usize {
     all.iter().map(|(n, v)| n.len() + v.len()).sum()
 }
 

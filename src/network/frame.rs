@@ -41,7 +41,7 @@ pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Writes and flushes one frame.
-pub(super) async fn write(
+pub(crate) async fn write(
     to: &mut (impl AsyncWrite + Unpin),
     prefix: &[u8],
     value: &impl Serialize,
@@ -51,7 +51,7 @@ pub(super) async fn write(
 }
 
 /// Reads one frame whose prefix and body have at most `max` bytes.
-pub(super) async fn read<T: DeserializeOwned>(
+pub(crate) async fn read<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
     prefix: &[u8],
     max: usize,

@@ -1,15 +1,14 @@
 //! Startup and shutdown of a node.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::git_host::GatewayBackend;
 use super::handlers::NodeHandlers;
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
-use super::serve::PeerRequestRouter;
+
 use super::{NodeInner, VolumeName, restart};
 use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
@@ -19,10 +18,10 @@ use crate::control::readiness::ReadinessReporter;
 use crate::control::server::ControlServer;
 use crate::interfaces::api::ApiGateway;
 use crate::interfaces::fuse::folders::FolderTable;
-use crate::interfaces::git::GitGateway;
+use crate::interfaces::git::{GitBackend, GitGateway};
 use crate::interfaces::http;
 use crate::interfaces::http::HttpSite;
-use crate::interfaces::lfs::LfsGateway;
+use crate::interfaces::lfs::{LfsBackend, LfsGateway};
 use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
 use crate::services::blocking::Blocking;
 use crate::services::volumes::MountedFolders as _;
@@ -72,7 +71,7 @@ async fn serve(
     readiness: &ReadinessReporter,
     lock: &StateLock,
 ) -> CommandResult<()> {
-    let key = NodeKey::load_or_create(&options.state.join("node.members.key"))?;
+    let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
     options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
@@ -95,16 +94,15 @@ async fn serve(
         folders: folders.clone(),
         inherited_volumes: inherited.volumes,
     })?;
+    config.jobs = services.jobs.clone();
     config.refuses_first_release = services.retention.state.has_gaps();
     let node = Arc::new(NodeInner {
         services,
         folders,
-        api: OnceLock::new(),
-        hot_files: Default::default(),
         inherited: Mutex::new(inherited.mounts),
         pending_restart: Mutex::default(),
     });
-    let handler = Arc::new(PeerRequestRouter(Arc::downgrade(&node)));
+    let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
     let transfers = node.services.connect((peers.clone(), events), queues)?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
@@ -184,9 +182,21 @@ async fn start_services(
         }
     }
     let exe = std::env::current_exe().map_err(CommandError::bug)?;
-    let host = Arc::new(GatewayBackend(node.clone()));
+    let repositories = Arc::new(GitBackend {
+        tokens: node.tokens.clone(),
+        members: node.members.clone(),
+        volumes: node.volumes.clone(),
+        retention: node.retention.clone(),
+        approval: node.approval.clone(),
+    });
+    let large_files = Arc::new(LfsBackend {
+        tokens: node.tokens.clone(),
+        members: node.members.clone(),
+        volumes: node.volumes.clone(),
+        objects: node.objects.clone(),
+    });
     let git = GitGateway::open(
-        host.clone(),
+        repositories,
         &node.options.state.as_path().join("git-door"),
         &exe,
     )
@@ -194,9 +204,8 @@ async fn start_services(
         CommandError::failed(format!("cannot start the git gateway: {e}"))
             .hint("apt-get install git")
     })?;
-    let lfs = Arc::new(LfsGateway::new(Arc::new(git), host.clone()));
-    let api = Arc::new(ApiGateway::new(lfs, host));
-    node.api.get_or_init(|| Arc::downgrade(&api));
+    let lfs = Arc::new(LfsGateway::new(Arc::new(git), large_files));
+    let api = ApiGateway::start(lfs, node);
     node.start_volume_jobs();
     // After `cellfs restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();

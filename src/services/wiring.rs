@@ -31,6 +31,7 @@ use crate::services::copies::scan_queue::ScanQueue;
 use crate::services::copies::scrub::ScrubService;
 use crate::services::copies::{keep, placement, promises, scrub};
 use crate::services::events::EventService;
+use crate::services::files::{Files, FilesStore};
 use crate::services::handover::HandoverService;
 use crate::services::health::HealthService;
 use crate::services::history::HistoryService;
@@ -84,6 +85,7 @@ pub(crate) struct Services {
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) levels: Arc<LevelService>,
+    pub(crate) files: Arc<Files>,
     pub(crate) mirrors: Arc<MirrorService>,
     pub(crate) retention: Arc<RetentionService>,
     pub(crate) handover: Arc<HandoverService>,
@@ -183,6 +185,9 @@ impl Services {
                 stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
                 passes
             ]);
+            let files = Arc::new(Files::new(service!(FilesStore [
+                options, members, tokens, roles, volumes, objects, levels, approval
+            ] hot_files: Default::default())));
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication
             ]);
@@ -223,6 +228,7 @@ impl Services {
                 scrub,
                 replication,
                 levels,
+                files,
                 mirrors,
                 retention,
                 handover,
@@ -250,6 +256,7 @@ impl Services {
         self.levels.serve_requests(&mut table);
         self.retention.serve_requests(&mut table);
         self.handover.serve_requests(&mut table);
+        self.files.serve_requests(&mut table);
         table
     }
 

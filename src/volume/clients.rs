@@ -14,9 +14,9 @@ use super::threshold::ThresholdResolver;
 use super::view::View;
 use super::{Volume, VolumeResult, commit};
 use crate::base::clock;
-use crate::base::id::{FileId, Oid};
+use crate::base::id::FileId;
 use crate::base::path::VolumePath;
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::storage::git::objects::MemoryStore;
 
 /// The longest wait of a reader for the commit of earlier writes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,26 +69,26 @@ impl Volume {
         Ok(threshold.unwrap_or(self.large.threshold))
     }
 
-    /// Like [`Volume::apply_changes`], with a token's name as the author. `make` receives the id of
-    /// `blob`. Returns the resulting view, which is durable even if nothing changed.
+    /// Like [`Volume::apply_changes`], with a token's name as the author. Returns the resulting view,
+    /// which is durable even if nothing changed.
     ///
     /// # Errors
     /// See [`Volume::apply_changes`].
     pub fn apply_client_changes<T: Send + 'static, E: Send + 'static>(
         &self,
         author: String,
-        blob: Option<Vec<u8>>,
-        make: impl FnOnce(&View, Option<Oid>, &mut dyn FnMut() -> FileId) -> Result<ChangeRequest<T>, E>
+        make: impl FnOnce(
+            &View,
+            &MemoryStore,
+            &mut dyn FnMut() -> FileId,
+        ) -> Result<ChangeRequest<T>, E>
         + Send
         + 'static,
     ) -> VolumeResult<Result<(T, View), E>> {
         let done = self.run_on_worker(move |w| {
             w.commit_prehashed()?;
             let stage = MemoryStore::over(w.volume.view().stage);
-            let blob = blob.map(|it| stage.put(ObjectKind::Blob, it)).transpose()?;
-            let made = w.commit_changes(Some(author), &stage, |view, _, allocate| {
-                make(view, blob, allocate)
-            })?;
+            let made = w.commit_changes(Some(author), &stage, make)?;
             VolumeResult::Ok(made.map(|(output, _)| (output, w.volume.view())))
         })??;
         self.journal.sync(self.journal.last())?;

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{or_text, print_json, print_note, print_raw, size};
+use super::output::{or_text, print_json, print_note, print_raw};
 use super::paths::quoted;
+use crate::base::readable::format_bytes;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::export;
 use crate::interfaces::export::{ExportOptions, ExportProgress, ExportRemark};
@@ -49,7 +50,11 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
             false => ("", "\n", LOG_INTERVAL),
         };
         due = Instant::now() + pause;
-        let (done, total, bytes) = (progress.entries, progress.total, size(progress.bytes));
+        let (done, total, bytes) = (
+            progress.entries,
+            progress.total,
+            format_bytes(progress.bytes),
+        );
         let _ = write!(
             io::stderr(),
             "{start}exporting: {done} of {total} entries, {bytes}{end}"
@@ -69,7 +74,7 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
             quoted(&args.dir),
             report.files,
             report.directories,
-            size(report.bytes)
+            format_bytes(report.bytes)
         ))?;
         for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
             remarks

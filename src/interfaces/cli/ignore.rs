@@ -3,7 +3,8 @@
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{TextTable, print_json, print_line, print_omitted, size};
+use super::output::{TextTable, print_json, print_line, print_omitted};
+use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::control::wire::IgnoreCommand;
 
@@ -28,7 +29,7 @@ pub(super) fn run(args: &IgnoreArgs) -> CommandResult<()> {
     TextTable::new(&report.suggestions)
         .column("DIRECTORY", |it| &it.path)
         .column("FILES", |it| it.files)
-        .column("SIZE", |it| size(it.bytes))
+        .column("SIZE", |it| format_bytes(it.bytes))
         .print()?;
     print_omitted(report.more, "more")?;
     match (suggest, report.suggestions.is_empty()) {

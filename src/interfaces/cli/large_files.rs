@@ -8,19 +8,11 @@ use super::output::{
     short_id,
 };
 use super::volume_paths::{PathArgs, resolve_path, resolve_target};
-use crate::base::readable::format_count;
+use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     FilePlacement, PathRequest, PinCommand, PinReport, PlacementReport, TagsCommand, WhereCommand,
 };
-
-fn size(bytes: u64) -> String {
-    match bytes {
-        0..10_000 => format!("{bytes} bytes"),
-        10_000..10_000_000 => format!("{} kB", bytes / 1000),
-        _ => format!("{} MB", bytes / 1_000_000),
-    }
-}
 
 fn query_placement(args: &PathArgs) -> CommandResult<PlacementReport> {
     let mut client = args.show.connect()?;
@@ -43,7 +35,7 @@ fn print_notes(report: &PlacementReport) -> CommandResult<()> {
 fn describe_holders(file: &FilePlacement) -> Option<String> {
     let part = |bytes: u64| match bytes == file.length {
         true => "all".to_owned(),
-        false => format!("{} of {}", size(bytes), size(file.length)),
+        false => format!("{} of {}", format_bytes(bytes), format_bytes(file.length)),
     };
     let how = |keeps: bool| if keeps { "" } else { ", not kept" };
     let each =
@@ -58,7 +50,7 @@ pub(super) fn whereabouts(args: &PathArgs) -> CommandResult<()> {
     }
     TextTable::new(&report.files)
         .column("FILE", |it| &it.path)
-        .column("SIZE", |it| size(it.length))
+        .column("SIZE", |it| format_bytes(it.length))
         .column("NODES", |it| {
             or_text(describe_holders(it), "no reachable node")
         })
@@ -114,7 +106,7 @@ fn print_pin_report(args: &PathArgs, p: &PinReport) -> CommandResult<()> {
         return print_json(p);
     }
     let files = format_count(p.files, "large file", "large files");
-    let (here, all) = (size(p.bytes_here), size(p.bytes));
+    let (here, all) = (format_bytes(p.bytes_here), format_bytes(p.bytes));
     print_line(format!("{files}, {here} of {all} here"))
 }
 

@@ -1,7 +1,8 @@
 //! The commands `gc` and `scrub`.
 
 use super::args::OutputArgs;
-use super::output::{TextTable, print_json_list, print_line, size};
+use super::output::{TextTable, print_json_list, print_line};
+use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{GcCommand, ScrubCommand, VolumeGcReport};
 
@@ -17,7 +18,9 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
         .column("OBJECTS", |it| change(it.before.objects, it.after.objects))
         .column("BYTES", |it| change(it.before.bytes, it.after.bytes))
         .column("SECONDS", |it| format!("{:.1}", it.seconds))
-        .column("LARGE FILES FREED", |it| size(it.expiry.freed.bytes))
+        .column("LARGE FILES FREED", |it| {
+            format_bytes(it.expiry.freed.bytes)
+        })
         .print()?;
     for VolumeGcReport { volume, expiry, .. } in &done {
         if let Some(why) = &expiry.blocked {
@@ -36,7 +39,7 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     }
     TextTable::new(&done)
         .column("VOLUME", |it| &it.volume)
-        .column("MB", |it| it.bytes / 1_000_000)
+        .column("SIZE", |it| format_bytes(it.bytes))
         .column("SECONDS", |it| format!("{:.1}", it.seconds))
         .column("DAMAGED", |it| match it.damaged {
             0 if it.damaged_packs > 0 => "packs".to_owned(),

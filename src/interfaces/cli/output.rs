@@ -153,24 +153,6 @@ pub(super) fn format_time(seconds: impl TryInto<i64>) -> String {
     format_utc(seconds.try_into().unwrap_or(i64::MAX))
 }
 
-pub(super) fn size(bytes: u64) -> String {
-    match bytes {
-        0..1_000_000 => format!("{} kB", bytes / 1_000),
-        1_000_000..100_000_000 => {
-            format!("{}.{} MB", bytes / 1_000_000, bytes / 100_000 % 10)
-        }
-        _ => format!("{} MB", bytes / 1_000_000),
-    }
-}
-
-/// Formats a size in MB or GB.
-pub(super) fn byte_size(bytes: u64) -> String {
-    match bytes / 1_000_000 {
-        mb @ ..1_000 => format!("{mb} MB"),
-        mb => format!("{}.{} GB", mb / 1_000, mb / 100 % 10),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

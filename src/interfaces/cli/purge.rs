@@ -8,9 +8,10 @@ use super::args::{OutputArgs, VolumeArgs};
 use super::history::warn_of_clocks;
 use super::output::{
     TextTable, confirm, format_time, print_json, print_line, print_omitted, print_raw, sanitize,
-    short_id, size,
+    short_id,
 };
 use super::volume_paths::resolve_target;
+use crate::base::readable::format_bytes;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{ListedPurge, PurgeCommand, PurgeReport};
 
@@ -92,7 +93,7 @@ fn print_selection(report: &PurgeReport) -> CommandResult<()> {
     TextTable::new(&report.versions)
         .column("PATH", |it| &it.path)
         .column("WRITTEN", |it| format_time(it.time))
-        .column("SIZE", |it| size(it.bytes))
+        .column("SIZE", |it| format_bytes(it.bytes))
         .column("BLOB", |it| short_id(&it.blob))
         .optional("", |it| it.current.then_some("current: the file goes too"))
         .print()?;
@@ -151,7 +152,7 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
             Some(path) => path.to_string(),
             None => format!("object {}", it.object.as_deref().unwrap_or_default()),
         })
-        .column("SIZE", |it| size(it.bytes))
+        .column("SIZE", |it| format_bytes(it.bytes))
         .column("BLOB", |it| short_id(&it.blob))
         .optional("FOUND ON", |it| it.node.as_ref())
         .column("", |it| match it.state.as_str() {

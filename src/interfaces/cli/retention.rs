@@ -6,10 +6,10 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
-    TextTable, confirm, format_time, or_text, print_json, print_line, print_names, size,
+    TextTable, confirm, format_time, or_text, print_json, print_line, print_names,
 };
 use crate::base::duration;
-use crate::base::readable::format_count;
+use crate::base::readable::{format_bytes, format_count};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
@@ -109,9 +109,12 @@ fn count(number: u64, noun: &str) -> String {
 
 /// Lists what a change of the policy expires, if anything.
 fn describe_loss(loss: &PolicyLoss) -> Option<String> {
-    let (versions, bytes) = (count(loss.versions, "old version"), size(loss.bytes));
+    let (versions, bytes) = (
+        count(loss.versions, "old version"),
+        format_bytes(loss.bytes),
+    );
     let versions = format!("{versions} of large files ({bytes})");
-    let refs = size(loss.ref_bytes) + " of history on other branches and tags";
+    let refs = format_bytes(loss.ref_bytes) + " of history on other branches and tags";
     let parts = [
         (loss.versions, versions),
         (loss.commits, count(loss.commits, "commit")),
@@ -179,14 +182,14 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     TextTable::new(&rows)
         .column("KEPT ON THIS NODE", |(what, ..)| what)
         .optional("VERSIONS", |(_, versions, _)| *versions)
-        .column("SIZE", |(.., bytes)| size(*bytes))
+        .column("SIZE", |(.., bytes)| format_bytes(*bytes))
         .print()?;
-    let (versions, bytes) = (report.expired.versions, size(report.expired.bytes));
+    let (versions, bytes) = (report.expired.versions, format_bytes(report.expired.bytes));
     let mut parts = Vec::from_iter(
         (versions > 0).then(|| format!("{bytes} in {}", count(versions, "version"))),
     );
     if let Some(history) = report.history.as_ref().filter(|it| it.expired_commits > 0) {
-        let (bytes, commits) = (size(history.expired_bytes), history.expired_commits);
+        let (bytes, commits) = (format_bytes(history.expired_bytes), history.expired_commits);
         parts.push(format!("about {bytes} in {}", count(commits, "commit")));
     }
     let amount = parts.join(" and ");

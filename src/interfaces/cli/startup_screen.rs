@@ -5,8 +5,9 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::output::{confirm, or_text, print_line, print_note, print_raw, size};
+use super::output::{confirm, or_text, print_line, print_note, print_raw};
 use super::paths::quoted;
+use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
 use crate::control::wire::SyncProgress;
@@ -95,11 +96,11 @@ pub(super) fn describe_fetch(p: &SyncProgress, rate: Option<u64>) -> String {
     let Some(percent) = (done * 100).checked_div(p.objects_total) else {
         return "waiting for the object count".to_owned();
     };
-    let rate = rate.map_or_else(String::new, |r| format!(", {}/s", size(r)));
+    let rate = rate.map_or_else(String::new, |r| format!(", {}/s", format_bytes(r)));
     format!(
         "{percent}%, {done} of {} objects, {}{rate}",
         p.objects_total,
-        size(p.bytes_done)
+        format_bytes(p.bytes_done)
     )
 }
 
@@ -163,7 +164,7 @@ mod tests {
         };
         assert_eq!(
             describe_fetch(&p, Some(345_000)),
-            "25%, 50 of 200 objects, 12.3 MB, 345 kB/s"
+            "25%, 50 of 200 objects, 11.8 MiB, 336.9 KiB/s"
         );
         p.objects_total = 0;
         assert_eq!(describe_fetch(&p, None), "waiting for the object count");

@@ -9,12 +9,12 @@ use clap::Args;
 use super::args::OutputArgs;
 use super::mirrors::print_mirrors;
 use super::output::{
-    TextTable, byte_size, format_time, or_text, print_json, print_json_list, print_line, short_id,
+    TextTable, format_time, or_text, print_json, print_json_list, print_line, short_id,
 };
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
 use crate::base::jobs::JobReport;
-use crate::base::readable::format_count;
+use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
     HealthColor, HealthCommand, HealthReport, NodeStatus, StatusCommand, TrafficCommand,
@@ -78,7 +78,7 @@ fn print_node(status: &NodeStatus) -> CommandResult<()> {
         format!("{}, cellfs {}", status.pid, status.version),
     )?;
     if let Some(free) = status.free_bytes {
-        print_fact("disk", format!("{} free", byte_size(free)))?;
+        print_fact("disk", format!("{} free", format_bytes(free)))?;
     }
     for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|it| it.local > 0) {
         let paths = format_count(*local, "path stays", "paths stay");
@@ -103,11 +103,11 @@ fn print_downloads(status: &NodeStatus) -> CommandResult<()> {
     };
     let left = t.seconds_left.map(|s| format!(", {s} s left"));
     print_line(format!(
-        "fetching {} large files, {} wait: {} MB lack, {} MB/s from {} nodes{}",
+        "fetching {} large files, {} wait: {} lack, {}/s from {} nodes{}",
         t.files,
         t.waiting,
-        t.bytes_left / 1_000_000,
-        t.rate / 1_000_000,
+        format_bytes(t.bytes_left),
+        format_bytes(t.rate),
         t.from.iter().filter(|f| f.rate > 0).count(),
         left.unwrap_or_default(),
     ))?;
@@ -136,7 +136,7 @@ fn print_tables(status: &NodeStatus) -> CommandResult<()> {
         .optional("ADDRESS", |it| it.addr.as_ref())
         .optional("RTT", |it| it.rtt_ms.map(|ms| format!("{ms} ms")))
         .column("BEHIND", |it| or_text(it.lag, "?"))
-        .column("FREE", |it| or_text(it.free_bytes.map(byte_size), "?"))
+        .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
         .column("VERSION", |it| or_text(it.version.as_ref(), "?"))
         .print_as_section()?;
     if !status.mirrors.is_empty() {

@@ -3,9 +3,9 @@
 use clap::Args;
 
 use super::args::OutputArgs;
-use super::output::{or_text, print_json, print_line, size};
+use super::output::{or_text, print_json, print_line};
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
-use crate::base::readable::format_count;
+use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{Backlog, TrafficCommand, TrafficReport};
 
@@ -65,8 +65,12 @@ pub(super) fn rate(args: &RateArgs) -> CommandResult<()> {
 }
 
 pub(super) fn describe_limits(limits: RateLimits) -> String {
-    let [upload, download] = [limits.upload, limits.download]
-        .map(|it| it.map_or_else(|| "no limit".to_owned(), |rate| format!("{}/s", size(rate))));
+    let [upload, download] = [limits.upload, limits.download].map(|it| {
+        it.map_or_else(
+            || "no limit".to_owned(),
+            |rate| format!("{}/s", format_bytes(rate)),
+        )
+    });
     let scope = match (limits.upload.or(limits.download), limits.limit_local) {
         (None, _) => "",
         (Some(_), true) => "; also on the local network",
@@ -75,12 +79,12 @@ pub(super) fn describe_limits(limits: RateLimits) -> String {
     format!("upload: {upload}, download: {download}{scope}")
 }
 
-/// Describes what a node lacks, such as `12.0 MB, 2.0 MB/s, 6 s left`.
+/// Describes what a node lacks, such as `11.4 MiB, 1.9 MiB/s, 6 s left`.
 fn describe_backlog(backlog: &Backlog) -> String {
     let mut text = match backlog.bytes_left {
         0 => "the latest changes".to_owned(),
-        bytes if backlog.more_may_follow => format!("{} or more", size(bytes)),
-        bytes => size(bytes),
+        bytes if backlog.more_may_follow => format!("{} or more", format_bytes(bytes)),
+        bytes => format_bytes(bytes),
     };
     if backlog.files_waiting > 0 {
         let files = format_count(backlog.files_waiting, "more file", "more files");
@@ -89,7 +93,10 @@ fn describe_backlog(backlog: &Backlog) -> String {
     if backlog.rate > 0 && backlog.bytes_left > 0 {
         let seconds = backlog.bytes_left.div_ceil(backlog.rate);
         let bound = or_text(backlog.more_may_follow.then_some("at least "), "");
-        text += &format!(", {}/s, {bound}{seconds} s left", size(backlog.rate));
+        text += &format!(
+            ", {}/s, {bound}{seconds} s left",
+            format_bytes(backlog.rate)
+        );
     }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
     text
@@ -120,12 +127,12 @@ mod tests {
         };
         assert_eq!(
             describe_backlog(&backlog),
-            "12.0 MB and 3 more files, 2.0 MB/s, 6 s left"
+            "11.4 MiB and 3 more files, 1.9 MiB/s, 6 s left"
         );
         (backlog.files_waiting, backlog.more_may_follow) = (0, true);
         assert_eq!(
             describe_backlog(&backlog),
-            "12.0 MB or more, 2.0 MB/s, at least 6 s left"
+            "11.4 MiB or more, 1.9 MiB/s, at least 6 s left"
         );
         assert_eq!(describe_backlog(&Backlog::default()), "the latest changes");
     }

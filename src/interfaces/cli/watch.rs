@@ -12,10 +12,11 @@ use std::time::Duration;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{byte_size, format_time, print_note, print_raw, sanitize, short_id};
+use super::output::{format_time, print_note, print_raw, sanitize, short_id};
 use super::paths::{lexical, quoted};
 use super::volume_paths::resolve_path;
 use crate::base::process_group::OwnedProcessGroup;
+use crate::base::readable::format_bytes;
 use crate::base::{durable, duration, text_file};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -227,7 +228,11 @@ fn describe(event: &CellEvent) -> String {
             words.extend(member.reason.clone());
             let state = member.state.iter().flatten();
             words.extend(state.map(|(key, value)| format!("{key}={value}")));
-            words.extend(member.free_bytes.map(|n| format!("{} free", byte_size(n))));
+            words.extend(
+                member
+                    .free_bytes
+                    .map(|n| format!("{} free", format_bytes(n))),
+            );
             (words.join(" "), false)
         }
     };

@@ -40,7 +40,7 @@ pub enum RequestKind {
     PathVersion = question(8, 1),
     /// A page of the object catalog.
     Catalog = question(8, 2),
-    /// An operation for the leader of a path.
+    /// An HTTP request for the leader of a path, from or to release 0.1.0.
     Forward = byte(9),
     /// The commit that a read-only member needs for its git clients.
     Publish = byte(10),
@@ -80,6 +80,8 @@ pub enum RequestKind {
     ChunkRest = byte(33),
     /// The continuation of a stream of git objects.
     Segment = byte(34),
+    /// An operation for the leader of a path.
+    ForwardOperation = byte(35),
 }
 
 /// How a single value travels back.

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use crate::base::readable::format_count;
+use crate::base::readable::{format_bytes, format_count};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     NodeStatus, StatusCommand, TrafficCommand, TrafficReport, TransferStatus,
 };
-use crate::interfaces::cli::output::{print_line, sanitize, short_id, size};
+use crate::interfaces::cli::output::{print_line, sanitize, short_id};
 use crate::interfaces::cli::traffic::describe_backlogs;
 
 /// Update interval on a terminal.
@@ -113,7 +113,7 @@ fn summary(received: u64, status: &NodeStatus) -> String {
     let away: Vec<&str> = away.map(|it| it.name.as_str()).collect();
     let text = match received {
         0 => "all is here".to_owned(),
-        _ => format!("all is here; {} came", size(received)),
+        _ => format!("all is here; {} came", format_bytes(received)),
     };
     match away.is_empty() {
         true => text,
@@ -136,12 +136,12 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
         bar("#", full),
         bar(".", BAR_WIDTH - full),
         part(100),
-        size(done),
-        size(all)
+        format_bytes(done),
+        format_bytes(all)
     );
     // Nobody knows how much more a program will read.
     if t.bytes_left == 0 {
-        text = format!("{} came", size(done));
+        text = format!("{} came", format_bytes(done));
     }
     text += &format!(", {}", format_count(t.files, "file", "files"));
     if t.waiting > 0 {
@@ -155,10 +155,10 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
         .from
         .iter()
         .filter(|f| f.rate > 0)
-        .map(|f| format!("{} {}/s", name(&f.node), size(f.rate)))
+        .map(|f| format!("{} {}/s", name(&f.node), format_bytes(f.rate)))
         .collect();
     if !from.is_empty() {
-        text += &format!(", {}/s from {}", size(t.rate), from.join(", "));
+        text += &format!(", {}/s from {}", format_bytes(t.rate), from.join(", "));
     }
     if let Some(s) = t.seconds_left {
         text += &format!(", {s} s left");
@@ -244,8 +244,8 @@ mod tests {
         };
         assert_eq!(
             progress_line(&t, 10_000_000, &status),
-            "[######..................]  25%  20.0 MB of 80.0 MB, 2 files and 3 that wait, \
-             5.0 MB/s from attic 5.0 MB/s, 12 s left"
+            "[######..................]  25%  19.1 MiB of 76.3 MiB, 2 files and 3 that wait, \
+             4.8 MiB/s from attic 4.8 MiB/s, 12 s left"
         );
         t = TransferStatus {
             files: 1,
@@ -254,7 +254,7 @@ mod tests {
         };
         assert_eq!(
             progress_line(&t, 0, &status),
-            "0 kB came, 1 file; nobody has it"
+            "0 B came, 1 file; nobody has it"
         );
     }
 }

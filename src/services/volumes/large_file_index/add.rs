@@ -13,10 +13,10 @@ use tempfile::{NamedTempFile, TempPath};
 
 use super::source::ChunkedSource;
 use super::{LargeFileIndex, LargeFileIndexError, chunker, failed, head_id};
+use crate::base::content::ContentReader;
 use crate::base::durable;
 use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::sha256::Sha256Hasher;
-use crate::interfaces::http::ContentReader;
 use crate::storage::chunk::manifest::ManifestHead;
 use crate::storage::chunk::{ChunkedFile, Sha256, manifest};
 use crate::volume::Volume;

@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::verify::VerifyingSource;
 use super::{LargeFileIndex, LargeFileIndexError, head_id};
+use crate::base::content::ContentReader;
 use crate::base::id::Oid;
-use crate::interfaces::http::ContentReader;
 use crate::storage::chunk::Sha256;
 use crate::storage::chunk::manifest::{ManifestCursor, ManifestHead};
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use sha2::Digest;
+use testkit::fresh_noise;
 
 use super::*;
 use crate::base::id::{NodeId, VolumeName};
@@ -38,12 +39,6 @@ fn setup() -> (tempfile::TempDir, Arc<LargeFileIndex>) {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir.path().join("v"));
     (dir, index)
-}
-
-fn noise(len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    getrandom::fill(&mut bytes).unwrap();
-    bytes
 }
 
 fn sha256_of(bytes: &[u8]) -> Sha256 {
@@ -97,7 +92,7 @@ fn crash(index: &LargeFileIndex, to: &Path) -> Arc<LargeFileIndex> {
 fn upload_reads_back_and_matches_its_manifest() {
     let (_dir, index) = setup();
     for len in [1, 65_536, 3_000_000] {
-        let bytes = noise(len);
+        let bytes = fresh_noise(len);
         let sha256 = upload(&index, &bytes);
         assert_eq!(
             index.find(&sha256).unwrap(),
@@ -129,10 +124,10 @@ fn upload_reads_back_and_matches_its_manifest() {
 #[test]
 fn file_without_container_reads_from_chunks() {
     let (_dir, index) = setup();
-    let mut bytes = noise(4_000_000);
+    let mut bytes = fresh_noise(4_000_000);
     // Chunks of zeros are not stored in packs.
     bytes.extend(vec![0; 3 << 20]);
-    bytes.extend(noise(100_000));
+    bytes.extend(fresh_noise(100_000));
     let sha256 = upload(&index, &bytes);
     index.chunks.evict(&sha256, &mut |_| true).unwrap();
     assert!(index.chunks.container(&sha256).unwrap().is_none());
@@ -155,7 +150,7 @@ fn file_without_container_reads_from_chunks() {
 #[test]
 fn partial_file_is_reported_and_can_be_reuploaded() {
     let (_dir, index) = setup();
-    let bytes = noise(3_000_000);
+    let bytes = fresh_noise(3_000_000);
     let sha256 = upload(&index, &bytes);
     index.chunks.evict(&sha256, &mut |_| true).unwrap();
     let head = index.head(&sha256).unwrap();
@@ -176,7 +171,7 @@ fn partial_file_is_reported_and_can_be_reuploaded() {
 #[test]
 fn reading_a_removed_chunk_fails() {
     let (_dir, index) = setup();
-    let bytes = noise(3_000_000);
+    let bytes = fresh_noise(3_000_000);
     let sha256 = upload(&index, &bytes);
     index.chunks.evict(&sha256, &mut |_| true).unwrap();
     let mut source = index.source(&sha256, false).unwrap().unwrap();
@@ -210,12 +205,12 @@ fn upload_with_wrong_hash_is_rejected() {
 fn upload_and_manifest_survive_a_crash() {
     let (dir, index) = setup();
     // The sparse file's manifest is too large for the journal.
-    let small = noise(200_000);
+    let small = fresh_noise(200_000);
     let sparse = {
         let path = tempfile::NamedTempFile::new_in(lfs_dir(&index.volume)).unwrap();
         let file = path.as_file();
         for n in 0..900_u64 {
-            file.write_all_at(&noise(100), n << 20).unwrap();
+            file.write_all_at(&fresh_noise(100), n << 20).unwrap();
         }
         let chunked_file = cut::chunk_file(file).unwrap();
         index
@@ -303,7 +298,12 @@ fn temp_file_count(index: &LargeFileIndex) -> usize {
 #[test]
 fn added_files_are_deduplicated_and_small_files_use_packs() {
     let (dir, index) = setup();
-    let files = [noise(9 << 20), noise(4 << 20), noise(5), Vec::new()];
+    let files = [
+        fresh_noise(9 << 20),
+        fresh_noise(4 << 20),
+        fresh_noise(5),
+        Vec::new(),
+    ];
     for bytes in &files {
         let named = (sha256_of(bytes), bytes.len() as u64);
         assert_eq!(add(&index, bytes).unwrap(), named);
@@ -334,7 +334,7 @@ fn added_files_are_deduplicated_and_small_files_use_packs() {
 #[test]
 fn manifest_with_wrong_sha256_is_not_indexed() {
     let (_dir, index) = setup();
-    let (bytes, claimed) = (noise(300_000), sha256_of(b"another file"));
+    let (bytes, claimed) = (fresh_noise(300_000), sha256_of(b"another file"));
     let (sha256, _) = add(&index, &bytes).unwrap();
     let truth = index.head(&sha256).unwrap();
     let lie = ManifestHead {

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{LargeFileIndex, LargeFileIndexError, LocalAvailability, failed, head_id};
+use crate::base::content::ContentReader;
 use crate::base::id::Oid;
 use crate::base::sha256::Sha256Hasher;
-use crate::interfaces::http::ContentReader;
 use crate::storage::chunk::Sha256;
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::ManifestHead;

@@ -1,5 +1,7 @@
 //! Tests with manifests that claim the wrong SHA-256.
 
+use testkit::fresh_noise;
+
 use super::*;
 
 /// Indexes a member's unverified claim that `bytes` hash to `sha256`.
@@ -57,7 +59,7 @@ fn try_read(index: &Arc<LargeFileIndex>, sha256: &Sha256) -> io::Result<Vec<u8>>
 fn genuine_manifest_wins_in_either_order() {
     for true_first in [false, true] {
         let (dir, index) = setup();
-        let (truth, lie) = (noise(3_000_000), noise(2_000_000));
+        let (truth, lie) = (fresh_noise(3_000_000), fresh_noise(2_000_000));
         let sha256 = sha256_of(&truth);
         let mut all = [(&lie, true), (&truth, false)];
         if true_first {
@@ -82,7 +84,7 @@ fn genuine_manifest_wins_in_either_order() {
 fn forged_file_fails_at_the_last_read_and_is_unindexed() {
     for in_container in [false, true] {
         let (_dir, index) = setup();
-        let lie = noise(2_000_000);
+        let lie = fresh_noise(2_000_000);
         let sha256 = sha256_of(b"what it is not");
         let (chunked_file, id) = claim(&index, sha256, &lie);
         store_content(&index, &chunked_file, &lie, in_container);
@@ -99,7 +101,7 @@ fn forged_file_fails_at_the_last_read_and_is_unindexed() {
 #[test]
 fn upload_replaces_a_forged_file() {
     let (dir, index) = setup();
-    let (truth, lie) = (noise(3_000_000), noise(3_000_000));
+    let (truth, lie) = (fresh_noise(3_000_000), fresh_noise(3_000_000));
     let sha256 = sha256_of(&truth);
     let (chunked_file, _) = claim(&index, sha256, &lie);
     store_content(&index, &chunked_file, &lie, true);
@@ -119,7 +121,11 @@ fn upload_replaces_a_forged_file() {
 #[test]
 fn upload_is_skipped_only_for_verified_files() {
     let (_dir, index) = setup();
-    let (truth, lie, part) = (noise(2_000_000), noise(2_000_000), noise(2_000_000));
+    let (truth, lie, part) = (
+        fresh_noise(2_000_000),
+        fresh_noise(2_000_000),
+        fresh_noise(2_000_000),
+    );
     let said = sha256_of(b"what it is not");
     for (sha256, bytes) in [(sha256_of(&truth), &truth), (said, &lie)] {
         let (chunked_file, _) = claim(&index, sha256, bytes);
@@ -150,7 +156,7 @@ fn upload_is_skipped_only_for_verified_files() {
         (LocalAvailability::Unknown, 0)
     );
     // An upload was already hashed on arrival.
-    let mine = upload(&index, &noise(100_000));
+    let mine = upload(&index, &fresh_noise(100_000));
     assert_eq!(proven(0, &mine), (LocalAvailability::Complete(100_000), 0));
     index.volume.stop().unwrap();
 }
