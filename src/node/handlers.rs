@@ -194,7 +194,7 @@ impl ControlApi for NodeHandlers {
     }
 
     async fn leave(&self, force: bool) -> CommandResult<()> {
-        crate::services::handover::leave::leave(&self.0.handover, force).await
+        handover::leave::leave(&self.0.handover, force).await
     }
 
     async fn forget(&self, node: String) -> CommandResult<MemberEntry> {

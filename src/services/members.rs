@@ -21,7 +21,6 @@ use self::state_keys::SETTINGS_KEY;
 use crate::base::config::NodeOptions;
 use crate::base::id::NodeId;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers;
 use crate::network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
 use crate::network::request::{PeerRequest, RequestError};
 
@@ -207,7 +206,7 @@ impl MemberService {
 pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> {
     let mut all = p.members();
     // A machine that rejoined with a new key shares its name with its former entry.
-    let is_former = |m: &peers::MemberInfo| m.state == MemberState::Forgotten;
+    let is_former = |m: &MemberInfo| m.state == MemberState::Forgotten;
     if all.iter().any(|m| m.name == text && !is_former(m)) {
         all.retain(|m| !is_former(m));
     }

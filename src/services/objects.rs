@@ -362,7 +362,7 @@ impl ObjectService {
         let index = self
             .volumes
             .large_file_index(volume)
-            .map_err(std::io::Error::other)?;
+            .map_err(io::Error::other)?;
         Ok(index.head(&Sha256(sha256)).map(|head| head_id(&head)))
     }
 }

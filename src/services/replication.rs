@@ -535,12 +535,7 @@ impl ReplicationService {
     }
 
     /// Locks the table of running fetches.
-    pub(crate) fn fetches(
-        &self,
-    ) -> MutexGuard<
-        '_,
-        BTreeMap<VolumeName, Arc<crate::services::replication::fetch_handle::FetchHandle>>,
-    > {
+    pub(crate) fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<FetchHandle>>> {
         lock(&self.state.fetches)
     }
 }

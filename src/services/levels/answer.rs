@@ -12,7 +12,7 @@ use super::LevelService;
 use super::counting::ReplicaState;
 use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, VersionRequest};
 use crate::base::copy_number::CopyNumber;
-use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::id::{Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::by_path::{PathReader, PathResult, PathVisibility};

@@ -89,7 +89,7 @@ impl VolumeService {
                 .get(&name)
                 .ok_or_else(|| CommandError::failed("no such volume"))?;
             let publish = move || volume.publish_main().map(|_| volume.view().head_dots());
-            this.blocking(|_| publish().map_err(CommandError::failed))
+            this.blocking(move |_| publish().map_err(CommandError::failed))
                 .await
         });
     }

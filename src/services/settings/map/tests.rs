@@ -1,5 +1,7 @@
 //! Tests convergence under wrong clocks, the admission of entries, and the limits.
 
+use std::collections::HashSet;
+
 use proptest::prelude::*;
 
 use super::*;
