@@ -3,8 +3,6 @@
 //! The node runs under `strace`, which delays every fsync. A premature announcement would reach the
 //! peer or git client during the delay.
 
-// The trace parser is shared with the power-loss tests.
-#[expect(dead_code, reason = "some of it is for the replay")]
 use std::ffi::OsString;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};

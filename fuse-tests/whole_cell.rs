@@ -18,7 +18,6 @@ mod disks;
 mod generate;
 mod ledger;
 mod link;
-#[expect(dead_code, reason = "the cluster tests use the rest")]
 mod shrink;
 mod steps;
 

@@ -20,6 +20,8 @@ pub(crate) mod replication;
 pub(crate) mod retention;
 pub(crate) mod roles;
 pub(crate) mod settings;
+#[cfg(test)]
+mod test_kit;
 pub(crate) mod tokens;
-pub(crate) mod volumes;
+pub mod volumes;
 pub(crate) mod wiring;

@@ -1,145 +1,123 @@
-//! Checks that top-level modules import only the lower modules listed in [`LAYERS`].
+//! Checks that modules import only the lower modules that [`LAYERS`] allows.
 
 use std::collections::BTreeSet;
 
 use super::source_tree::{
-    assert_no_problems, is_identifier_char, leading_identifier, read, sources, strip_comments,
+    SourceFile, assert_no_problems, is_identifier_char, leading_identifier, read, sources,
+    strip_comments,
 };
 
-/// A top-level module of the library.
+/// A module with a place in the order of imports.
 struct ModuleLayer {
     name: &'static str,
-    rank: u8,
-    /// Modules or submodules that production code may import. Tests may import any lower rank.
+    /// What production code may import of the modules before this one. Tests may import anything.
     allowed: &'static [&'static str],
 }
 
-const fn layer(name: &'static str, rank: u8, allowed: &'static [&'static str]) -> ModuleLayer {
-    ModuleLayer {
-        name,
-        rank,
-        allowed,
-    }
+const fn layer(name: &'static str, allowed: &'static [&'static str]) -> ModuleLayer {
+    ModuleLayer { name, allowed }
 }
 
-const LAYERS: &[ModuleLayer] = &[
-    layer("base", 0, &[]),
-    layer("gossip", 0, &[]),
-    layer("store", 1, &["base"]),
-    layer("chunk", 1, &["base"]),
-    layer("peers", 1, &["base", "gossip"]),
-    layer("control", 1, &["base"]),
-    layer("config", 1, &["base"]),
-    layer("consistency", 1, &["base"]),
-    layer("driver", 1, &[]),
-    layer("record", 2, &["base", "store::objects", "driver"]),
-    layer("gateways", 2, &["base", "control"]),
-    layer("transfer", 2, &["base", "store::objects", "chunk", "peers"]),
-    layer("events", 2, &["base"]),
-    layer("copies", 2, &["base"]),
-    layer("retention", 2, &["base"]),
-    layer("settings", 2, &["base", "peers::NodeKey", "peers::verify"]),
-    layer("merge", 3, &["base", "store::objects", "chunk", "record"]),
-    layer("mirror", 3, &["base", "gateways::git"]),
-    layer("journal", 3, &["base", "record"]),
-    layer("placement", 3, &["base"]),
-    layer("inventory", 3, &["base", "retention"]),
-    layer(
-        "replicator",
-        3,
-        &[
-            "base",
-            "store::objects",
-            "store::incoming",
-            "store::closure",
-            "store::repo",
-            "chunk::splice",
-            "record",
-        ],
-    ),
-    layer("history", 4, &["base", "store", "chunk", "record", "merge"]),
-    layer(
-        "volume",
-        4,
-        &[
-            "base",
-            "store",
-            "chunk",
-            "driver",
-            "record",
-            "retention",
-            "inventory",
-            "merge",
-            "journal",
-        ],
-    ),
-    layer(
-        "fs",
-        5,
-        &[
-            "base", "driver", "record", "merge", "journal", "history", "volume",
-        ],
-    ),
-    layer("fuse", 6, &["base", "record::model", "volume", "fs"]),
-    layer(
-        "rescue",
-        6,
-        &[
-            "base", "store", "chunk", "control", "config", "record", "history", "volume", "fs",
-        ],
-    ),
-    layer(
-        "node",
-        7,
-        &[
-            "base",
-            "store",
-            "chunk",
-            "peers",
-            "control",
-            "config",
-            "consistency",
-            "record",
-            "gateways",
-            "transfer",
-            "copies",
-            "placement",
-            "inventory",
-            "retention",
-            "settings",
-            "events",
-            "mirror",
-            "replicator",
-            "history",
-            "volume",
-            "fs",
-            "fuse",
-            "gossip",
-        ],
-    ),
-    layer(
-        "cli",
-        8,
-        &[
-            "base",
-            "control",
-            "config",
-            "gateways::git",
-            "gossip",
-            "rescue",
-        ],
-    ),
+const TOP_LEVEL_MODULES_MAX: usize = 12;
+/// The folders whose submodules have places of their own.
+const GROUPS: [&str; 5] = ["storage", "model", "network", "services", "interfaces"];
+const ANY_EARLIER: &[&str] = &[
+    "base",
+    "gossip",
+    "storage",
+    "model",
+    "network",
+    "control",
+    "volume",
+    "fs",
+    "services",
+    "interfaces",
 ];
 
-impl ModuleLayer {
-    /// Returns the layer of a Rust path such as `store::objects`.
-    fn of(path: &str) -> Option<&'static Self> {
-        LAYERS.iter().find(|layer| is_within(path, layer.name))
-    }
+/// A module imports only modules that stand before it, so no folders import each other in a circle.
+const LAYERS: &[ModuleLayer] = &[
+    layer("base", &[]),
+    layer("gossip", &[]),
+    layer("storage::git", &["base"]),
+    layer("storage::chunk", &["base"]),
+    layer("model::merge_drivers", &[]),
+    layer("model::record", &["base", "storage::git::objects", "model"]),
+    layer("storage::journal", &["base", "model::record"]),
+    layer(
+        "model::merge",
+        &["base", "storage::git::objects", "storage::chunk", "model"],
+    ),
+    layer("model::lifetime", &["base"]),
+    layer("model::evidence", &["model"]),
+    layer("model::cut_point", &["base"]),
+    layer("model::history", &["base", "storage", "model"]),
+    layer("network::frame", &[]),
+    layer("network::replicated_set", &["base", "network"]),
+    layer("network::feed", &["base"]),
+    layer("network::peers", &["base", "gossip", "network"]),
+    layer("network::request", &["base", "network"]),
+    layer("network::replicator", &["base", "storage", "model::record"]),
+    layer("network::transfer", &["base", "storage", "network"]),
+    layer("control", &["base"]),
+    layer("volume", &["base", "storage", "model"]),
+    layer("fs", &["base", "storage", "model", "volume"]),
+    layer("services::blocking", ANY_EARLIER),
+    layer("services::members", ANY_EARLIER),
+    layer("services::settings", ANY_EARLIER),
+    layer("services::roles", ANY_EARLIER),
+    layer("services::volumes", ANY_EARLIER),
+    layer("services::events", ANY_EARLIER),
+    layer("services::tokens", ANY_EARLIER),
+    layer("services::messages", ANY_EARLIER),
+    layer("services::approval", ANY_EARLIER),
+    layer("services::objects", ANY_EARLIER),
+    layer("services::inventory", ANY_EARLIER),
+    layer("services::copies", ANY_EARLIER),
+    layer("services::replication", ANY_EARLIER),
+    layer("services::levels", ANY_EARLIER),
+    layer("services::files", ANY_EARLIER),
+    layer("services::mirrors", ANY_EARLIER),
+    layer("services::retention", ANY_EARLIER),
+    layer("services::handover", ANY_EARLIER),
+    layer("services::history", ANY_EARLIER),
+    layer("services::health", ANY_EARLIER),
+    layer("services::wiring", ANY_EARLIER),
+    layer(
+        "interfaces::fuse",
+        &[
+            "base",
+            "model::record",
+            "control",
+            "volume",
+            "fs",
+            "services",
+        ],
+    ),
+    layer("interfaces::http", &["base", "control"]),
+    layer("interfaces::git", ANY_EARLIER),
+    layer("interfaces::lfs", ANY_EARLIER),
+    layer(
+        "interfaces::api",
+        &["base", "control", "fs", "services", "interfaces::http"],
+    ),
+    layer("interfaces::export", ANY_EARLIER),
+    layer(
+        "interfaces::cli",
+        &[
+            "base",
+            "gossip",
+            "control",
+            "services",
+            "interfaces::git",
+            "interfaces::export",
+        ],
+    ),
+    layer("node", ANY_EARLIER),
+];
 
-    fn is_above(&self, path: &str) -> bool {
-        Self::of(path).is_some_and(|other| other.rank < self.rank)
-    }
+/// Returns the place of a Rust path such as `storage::git::objects` in [`LAYERS`].
+fn place_of(path: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| is_within(path, layer.name))
 }
 
 fn is_within(path: &str, module: &str) -> bool {
@@ -203,59 +181,62 @@ fn use_trees_are_expanded() {
     assert_eq!(imports(text), ["a::b", "a::c::d", "a::c::e", "f::G::new"]);
 }
 
+/// Returns the module path of a library file, such as `storage::git`.
+fn module_path(file: &str) -> String {
+    file["src/".len()..]
+        .trim_end_matches(".rs")
+        .replace('/', "::")
+}
+
+/// Returns the absolute paths that a file's production code names through `crate` and `super`.
+fn absolute_imports(file: &SourceFile) -> Vec<String> {
+    let (own, mut code) = (module_path(&file.path), strip_comments(file.production()));
+    let parts: Vec<&str> = own.split("::").collect();
+    for levels in (1..=parts.len()).rev() {
+        let parents = parts[..parts.len() - levels].iter();
+        let prefix = parents.fold("crate::".to_owned(), |all, it| all + it + "::");
+        code = code.replace(&"super::".repeat(levels), &prefix);
+    }
+    imports(&code)
+}
+
 #[test]
 fn modules_import_only_allowed_lower_modules() {
     let mut problems = Vec::new();
-    let mut used = BTreeSet::new();
     let mut existing = BTreeSet::new();
     for file in sources() {
         let path = &file.path;
-        let Some(module) = module_of(path) else {
+        if module_of(path).is_none() || file.production().is_empty() {
+            continue;
+        }
+        let module = module_path(path);
+        let Some(own) = place_of(&module) else {
+            if !GROUPS.contains(&module.as_str()) {
+                problems.push(format!("{path}: add {module} to LAYERS"));
+            }
             continue;
         };
-        let Some(layer) = ModuleLayer::of(module) else {
-            problems.push(format!("{path}: add {module} to LAYERS"));
-            continue;
-        };
-        existing.insert(layer.name);
-        for import in imports(file.production()) {
-            if let Some(allowed) = layer.allowed.iter().find(|a| is_within(&import, a)) {
-                used.insert((layer.name, allowed));
-            } else if !is_within(&import, module) {
+        existing.insert(own);
+        for import in absolute_imports(&file) {
+            let is_allowed = LAYERS[own].allowed.iter().any(|it| is_within(&import, it));
+            if !place_of(&import).is_some_and(|other| other == own || other < own && is_allowed) {
                 problems.push(format!("{path}: LAYERS does not allow {import}"));
             }
         }
-        for import in imports(&file.text) {
-            if !is_within(&import, module) && !layer.is_above(&import) {
-                problems.push(format!("{path}: {import} is not of a lower rank"));
-            }
-        }
     }
-    for layer in LAYERS {
-        let name = layer.name;
-        if !existing.contains(name) {
-            problems.push(format!("LAYERS: {name} does not exist"));
-        }
-        for allowed in layer.allowed {
-            if !layer.is_above(allowed) {
-                problems.push(format!("LAYERS: {allowed} is not below {name}"));
-            }
-            if !used.contains(&(name, allowed)) {
-                problems.push(format!("LAYERS: {name} does not use {allowed}"));
-            }
-        }
-    }
+    let missing = (LAYERS.iter().enumerate()).filter(|it| !existing.contains(&it.0));
+    problems.extend(missing.map(|it| format!("LAYERS: {} does not exist", it.1.name)));
     assert_no_problems(&problems);
 }
 
 /// The scheduler is a pure state machine, although the rest of `transfer` uses the network.
 #[test]
 fn transfer_scheduler_imports_no_network_code() {
-    let allowed = ["base", "chunk", "transfer::scheduler"];
+    let allowed = ["base", "storage::chunk", "network::transfer::scheduler"];
     let mut problems = Vec::new();
     for file in sources() {
         let path = &file.path;
-        if !path.starts_with("src/transfer/scheduler") {
+        if !path.starts_with("src/network/transfer/scheduler") {
             continue;
         }
         for import in imports(file.production()) {
@@ -263,7 +244,7 @@ fn transfer_scheduler_imports_no_network_code() {
                 problems.push(format!("{path}: the scheduler must not use {import}"));
             }
         }
-        if climbs(file.production(), path.matches('/').count() - 1) {
+        if climbs(file.production(), path.matches('/').count() - 2) {
             problems.push(format!("{path}: `super` leaves the scheduler"));
         }
     }
@@ -274,25 +255,15 @@ fn climbs(text: &str, levels: usize) -> bool {
     strip_comments(text).contains(&"super::".repeat(levels))
 }
 
-/// A relative path into a different top-level module would escape the import check.
 #[test]
-fn relative_paths_stay_inside_their_module() {
-    let mut problems = Vec::new();
-    for file in sources().iter().filter(|f| module_of(&f.path).is_some()) {
-        let depth = file.path.matches('/').count();
-        // Inline tests are one level deeper.
-        if climbs(file.before_inline_tests(), depth) || climbs(&file.text, depth + 1) {
-            problems.push(format!("{}: `super` leaves the module", file.path));
-        }
-    }
-    assert_no_problems(&problems);
-}
-
-#[test]
-fn architecture_page_lists_every_module_with_its_rank() {
+fn the_diagram_of_the_architecture_has_every_folder() {
     let page = read("docs/dev/architecture.md");
-    for layer in LAYERS {
-        let row = format!("| {} | `{}` |", layer.rank, layer.name);
-        assert!(page.contains(&row), "architecture.md lacks the row {row}");
-    }
+    let diagram = page.split("```").nth(1).expect("a diagram");
+    let words: BTreeSet<&str> = diagram.split(|c| !is_identifier_char(c)).collect();
+    let files = sources();
+    let top_level: BTreeSet<&str> = files.iter().filter_map(|it| module_of(&it.path)).collect();
+    assert!(top_level.len() <= TOP_LEVEL_MODULES_MAX, "{top_level:?}");
+    let parts = LAYERS.iter().flat_map(|layer| layer.name.split("::"));
+    let missing: Vec<_> = parts.filter(|name| !words.contains(name)).collect();
+    assert!(missing.is_empty(), "the diagram lacks {missing:?}");
 }

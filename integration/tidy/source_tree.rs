@@ -19,6 +19,7 @@ impl SourceFile {
         let only_tests = !path.starts_with("src/")
             || path.contains("/tests/")
             || path.ends_with("/tests.rs")
+            || path.ends_with("/test_kit.rs")
             || path.ends_with("_tests.rs");
         if only_tests {
             ""

@@ -185,6 +185,7 @@ pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToke
             tracing::debug!(%addr, "closed: too many connections are open");
             continue;
         };
+        crate::base::jobs::note_run();
         let (site, stop) = (Arc::clone(&site), stop.clone());
         open.spawn(async move {
             connection::serve(stream, addr, site, slot.is_spare, stop).await;

@@ -198,7 +198,7 @@ impl NodeInner {
             devices: devices.clone(),
         };
         let bytes = record.encode().map_err(CommandError::bug)?;
-        std::fs::write(self.options.state.as_path().join(HANDOVER_FILE), bytes).map_err(failed)?;
+        std::fs::write(self.options.state.join(HANDOVER_FILE), bytes).map_err(failed)?;
         // The handover is complete: keep the mounts paused when the guard drops.
         paused.0.clear();
         let next = PendingRestart {

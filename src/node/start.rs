@@ -195,15 +195,12 @@ async fn start_services(
         volumes: node.volumes.clone(),
         objects: node.objects.clone(),
     });
-    let git = GitGateway::open(
-        repositories,
-        &node.options.state.as_path().join("git-door"),
-        &exe,
-    )
-    .map_err(|e| {
-        CommandError::failed(format!("cannot start the git gateway: {e}"))
-            .hint("apt-get install git")
-    })?;
+    let git = GitGateway::open(repositories, &node.options.state.join("git-door"), &exe).map_err(
+        |e| {
+            CommandError::failed(format!("cannot start the git gateway: {e}"))
+                .hint("apt-get install git")
+        },
+    )?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), large_files));
     let api = ApiGateway::start(lfs, node);
     node.start_volume_jobs();
@@ -219,7 +216,7 @@ async fn start_services(
         tls: port.tls,
         plain_http: node.options.plain_http,
     };
-    tokio::spawn(http::serve(port.listener, site, node.stop.clone()));
+    serve_http(node, port.listener, site);
     node.start_mirrors();
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
@@ -239,6 +236,24 @@ async fn start_services(
     }
     readiness.ready(node.ready_info(dir, &volume).await);
     Ok(())
+}
+
+/// Serves the TCP port as a job.
+fn serve_http(node: &NodeInner, listener: tokio::net::TcpListener, site: HttpSite) {
+    let (mut listener, address, stop) = (Some(listener), node.options.listen, node.stop.clone());
+    node.jobs.spawn("http", move || {
+        let (listener, site, stop) = (listener.take(), site.clone(), stop.clone());
+        async move {
+            let listener = match listener {
+                Some(listener) => listener,
+                // The panic of the last run has closed the port. A further panic repeats the attempt.
+                None => http::bind(address)
+                    .await
+                    .expect("the TCP port is still free"),
+            };
+            http::serve(listener, site, stop).await;
+        }
+    });
 }
 
 /// Executes a prepared restart. Returns if no restart is pending or `exec` fails.

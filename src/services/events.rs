@@ -218,10 +218,7 @@ impl EventService {
         let log = match &mut recorder.log {
             Some(log) => log,
             closed => {
-                let log = EventLog::open(
-                    self.options.state.as_path().join("events"),
-                    EVENT_LOG_BYTES_MAX,
-                );
+                let log = EventLog::open(self.options.state.join("events"), EVENT_LOG_BYTES_MAX);
                 closed.insert(log.inspect_err(report)?)
             }
         };

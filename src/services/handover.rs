@@ -18,6 +18,8 @@ pub mod rules;
 pub mod search;
 pub(crate) mod survivors;
 pub(crate) mod take;
+#[cfg(test)]
+mod tests;
 pub(crate) mod wire;
 
 use std::collections::HashSet;

@@ -5,6 +5,8 @@
 
 pub(crate) mod metrics;
 pub(crate) mod status;
+#[cfg(test)]
+mod tests;
 pub(crate) mod traffic;
 
 use std::sync::Arc;
@@ -97,7 +99,7 @@ impl HealthService {
         }
         let own_disk = self.events.report_disk_space();
         if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
-            let state = self.options.state.as_path().display();
+            let state = self.options.state.display();
             failures.push(format!("the disk of {state} is full; free some space"));
         }
         let failing = failures.into_iter();

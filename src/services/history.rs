@@ -1,6 +1,8 @@
 //! Handlers for the history and conflict commands.
 
 pub(crate) mod restore;
+#[cfg(test)]
+mod tests;
 pub(crate) mod volume_log;
 
 use std::collections::BTreeMap;
@@ -133,7 +135,7 @@ impl HistoryService {
 
     /// Creates a temporary directory. The client must remove the directory.
     fn create_scratch_dir(&self) -> CommandResult<PathBuf> {
-        let all = self.options.state.as_path().join("tmp");
+        let all = self.options.state.join("tmp");
         fs::create_dir_all(&all).map_err(to_failure)?;
         let dir = tempfile::Builder::new()
             .tempdir_in(&all)
@@ -142,7 +144,7 @@ impl HistoryService {
     }
 
     pub(crate) fn clear_scratch(&self) {
-        let dir = self.options.state.as_path().join("tmp");
+        let dir = self.options.state.join("tmp");
         if let Err(e) = fs::remove_dir_all(&dir)
             && e.kind() != std::io::ErrorKind::NotFound
         {
@@ -214,7 +216,7 @@ impl HistoryService {
         };
         let edited = match &what.take {
             RequestedResolution::Edited { file, seen } => {
-                if !file.starts_with(self.options.state.as_path().join("tmp")) {
+                if !file.starts_with(self.options.state.join("tmp")) {
                     return Err(CommandError::usage(
                         "the edited file is outside the node's temporary directory",
                     ));

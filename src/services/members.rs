@@ -7,6 +7,8 @@ pub(crate) mod commands;
 pub(crate) mod join_target;
 pub(crate) mod reconnect;
 pub(crate) mod state_keys;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::io;

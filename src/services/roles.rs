@@ -6,6 +6,8 @@
 
 pub(crate) mod hosts;
 pub(crate) mod tags;
+#[cfg(test)]
+mod tests;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -71,6 +71,7 @@ pub(crate) struct Services {
     pub(crate) transfers: TransferService,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
+    #[cfg(test)]
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) events: Arc<EventService>,
@@ -214,6 +215,7 @@ impl Services {
                 transfers,
                 members,
                 settings,
+                #[cfg(test)]
                 roles,
                 volumes,
                 events,

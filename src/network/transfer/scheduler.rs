@@ -663,7 +663,7 @@ impl ChunkScheduler {
     }
 
     /// Returns the total bytes in flight.
-    #[must_use]
+    #[cfg(test)]
     pub fn in_flight(&self) -> u64 {
         self.in_flight
     }

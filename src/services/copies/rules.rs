@@ -4,8 +4,9 @@
 //! each other about their copies. [`plan`] turns both into one node's next action, and [`tally`]
 //! sums them up for reports. `src/services/copies/placement.rs` runs the actions.
 //!
-//! Invariant: claims only steer. A copy goes only after [`crate::services::copies::promises::machine`] has collected the promises
-//! that [`plan::PlacementAction::Drop`] names, so a stale layout or a false claim loses nothing.
+//! Invariant: claims only steer. A copy goes only after the promise machine has collected the
+//! promises that [`plan::PlacementAction::Drop`] names, so a stale layout or a false claim loses
+//! nothing.
 
 pub mod claims;
 pub mod layout;

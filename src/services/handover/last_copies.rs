@@ -40,7 +40,7 @@ pub(crate) async fn run(service: Arc<HandoverService>) {
 }
 
 fn file_of(service: &HandoverService) -> PathBuf {
-    service.options.state.as_path().join("departed-members")
+    service.options.state.join("departed-members")
 }
 
 /// Searches if a member has gone since the last complete search. Returns whether nothing is left to do.

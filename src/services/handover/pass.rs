@@ -1,7 +1,7 @@
 //! One pass of a handover: the commits of each volume, then its large content.
 //!
-//! The promises come from [`crate::services::copies::promises::machine`], like those for any dropped copy. Content stays on the
-//! disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
+//! The promises come from the promise machine, like those for any dropped copy. Content stays on
+//! the disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
 //! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::BTreeMap;
@@ -76,7 +76,7 @@ struct HandoverPass<'a> {
 }
 
 /// Runs a pass and publishes its end. Returns the time that listing the content took.
-pub(crate) async fn run_pass(
+pub(super) async fn run_pass(
     service: &Arc<HandoverService>,
     handed: &Mutex<HandedCopies>,
 ) -> Duration {

@@ -77,7 +77,7 @@ impl MemberService {
                 ) => {
                     return Err(CommandError::refused(why).hint(format!(
                         "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
-                        self.options.state.as_path().display()
+                        self.options.state.display()
                     )));
                 }
                 _ => notes.push(format!(
@@ -108,7 +108,7 @@ impl MemberService {
     fn other_cell_failure(&self) -> CommandError {
         CommandError::failed(format!(
             "--join names another cell than the one in {}",
-            self.options.state.as_path().display()
+            self.options.state.display()
         ))
         .hint("use another state directory with --state DIR, or first run `cellfs leave`")
     }

@@ -24,7 +24,7 @@ const _: () = assert!(
 
 impl MessageService {
     fn entry_file(&self) -> PathBuf {
-        self.options.state.as_path().join("kv.json")
+        self.options.state.join("kv.json")
     }
 
     fn load_entries(&self) -> CommandResult<BTreeMap<String, String>> {

@@ -16,16 +16,11 @@ use crate::network::peers::MemberState;
 use crate::volume::gaps::MirrorPosition;
 
 fn file_of(service: &MirrorService, mirror: &ConfiguredMirror) -> PathBuf {
-    service
-        .options
-        .state
-        .as_path()
-        .join("mirrors")
-        .join(&mirror.id)
+    service.options.state.join("mirrors").join(&mirror.id)
 }
 
 /// Returns the report of the mirror's worker, if its last round succeeded. Does not block.
-pub(crate) fn last_success(
+pub(super) fn last_success(
     service: &MirrorService,
     mirror: &ConfiguredMirror,
 ) -> Option<MirrorReport> {
@@ -35,7 +30,7 @@ pub(crate) fn last_success(
 }
 
 /// Stores the commit of a successful round. `None` stands for a server without the branch.
-pub(crate) fn save(
+pub(super) fn save(
     service: &MirrorService,
     mirror: &ConfiguredMirror,
     commit: Option<&str>,
@@ -48,12 +43,12 @@ pub(crate) fn save(
 }
 
 /// Deletes the file of a mirror that was removed or replaced.
-pub(crate) fn remove(service: &MirrorService, mirror: &ConfiguredMirror) {
+pub(super) fn remove(service: &MirrorService, mirror: &ConfiguredMirror) {
     let _may_not_exist = fs::remove_file(file_of(service, mirror));
 }
 
 /// A file from an earlier setting does not count, because that can have named another branch.
-pub(crate) fn load(service: &MirrorService, mirror: &ConfiguredMirror) -> Option<String> {
+pub(super) fn load(service: &MirrorService, mirror: &ConfiguredMirror) -> Option<String> {
     let text = fs::read_to_string(file_of(service, mirror)).ok()?;
     let commit = text.strip_prefix(&format!("{} ", mirror.setting.revision))?;
     Some(commit.to_owned())

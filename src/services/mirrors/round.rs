@@ -53,7 +53,7 @@ pub(crate) struct MirrorRound<'a> {
 }
 
 impl<'a> MirrorRound<'a> {
-    pub(crate) fn new(service: &'a Arc<MirrorService>, mirror: &'a ConfiguredMirror) -> Self {
+    pub(super) fn new(service: &'a Arc<MirrorService>, mirror: &'a ConfiguredMirror) -> Self {
         Self {
             service,
             mirror,
@@ -80,7 +80,7 @@ impl<'a> MirrorRound<'a> {
         let remote = MirrorRemote {
             repo: volume.repo().path(),
             address: &self.mirror.address,
-            scratch: &this.options.state.as_path().join("tmp"),
+            scratch: &this.options.state.join("tmp"),
         };
         let listed = remote.list().await?;
         let branch = self.choose_branch(&local, &listed)?;

@@ -23,7 +23,7 @@ const ROUND_POLL: Duration = Duration::from_millis(50);
 /// # Errors
 /// Fails if the cut stops a new mirror. The mirror is then removed, because it would hold back
 /// every later cut.
-pub(crate) async fn check_against_cut(
+pub(super) async fn check_against_cut(
     service: &Arc<MirrorService>,
     mirror: &ConfiguredMirror,
     is_new: bool,

@@ -1,8 +1,8 @@
 //! The requests for git objects, and for what a member has yet to download.
 //!
-//! The response to a [`ClosureRequest`] is `count u32 le | the requested ids that the peer has`, followed by
-//! a pack unless the count is zero. A [`StreamRequest`] gets a [`crate::network::replicator::stream`] in
-//! place of the pack.
+//! The response to a [`ClosureRequest`] is `count u32 le | the requested ids that the peer has`,
+//! followed by a pack unless the count is zero. A [`StreamRequest`] gets a
+//! [`crate::network::replicator::stream`] in place of the pack.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;

@@ -43,7 +43,7 @@ impl ChunkSet {
     }
 
     /// Returns the number of chunks in the set.
-    #[must_use]
+    #[cfg(test)]
     pub fn count(&self) -> u32 {
         self.count
     }

@@ -79,7 +79,7 @@ impl UploadQueue {
     }
 
     /// Returns whether no request is queued or running.
-    #[must_use]
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.peers.is_empty()
     }

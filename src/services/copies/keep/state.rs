@@ -1,10 +1,10 @@
 //! The large files wanted on the local node by its own rules, per volume, as of the last scan.
 //!
-//! Files with a number of copies are only described here. [`crate::services::copies::placement`] fetches and
-//! drops them, unless a rule of this node keeps them.
+//! Files with a number of copies are only described here. The placement fetches and drops them,
+//! unless a rule of this node keeps them.
 //!
 //! Invariants: a wanted file is never marked as cached, and missing content is fetched. An unwanted
-//! file is dropped only if [`crate::services::copies::promises::machine`] allows the drop, or if the local copy was never
+//! file is dropped only if the promise machine allows the drop, or if the local copy was never
 //! complete. Threads: the current scan, and command handlers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

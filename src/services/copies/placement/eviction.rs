@@ -1,7 +1,7 @@
 //! Evicts unwanted large files. A file is marked as cached once peers promise to retain the file.
 //! When the cache is too large, the least recently used files are deleted.
 //!
-//! Invariants: a file is marked as cached only if [`crate::services::copies::promises::machine`] allows the drop, or if the
+//! Invariants: a file is marked as cached only if the promise machine allows the drop, or if the
 //! local copy was never complete. Only cached content is deleted. Tasks: a single task, working on
 //! blocking threads.
 

@@ -19,7 +19,7 @@ use crate::volume::Volume;
 const EARLIER_VERSION: &str = "0.1.0";
 
 fn file_of(service: &RetentionService) -> PathBuf {
-    service.options.state.as_path().join("upgraded-members")
+    service.options.state.join("upgraded-members")
 }
 
 fn load(service: &RetentionService) -> BTreeSet<String> {

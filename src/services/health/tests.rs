@@ -1,0 +1,66 @@
+//! Tests of what turns the health yellow or red.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::base::jobs::{self, JobState};
+use crate::network::test_kit::wait_until;
+use crate::services::test_kit::TestServices;
+
+/// Returns the color's number and the codes of the reasons. The test machine's disk may be low.
+async fn judge(services: &TestServices) -> (u8, Vec<String>) {
+    let mut reasons = services.health.health().await.unwrap().reasons;
+    reasons.retain(|it| it.code != "disk-low");
+    let color = reasons.first().map_or(0, |it| it.status as u8);
+    (color, reasons.into_iter().map(|it| it.code).collect())
+}
+
+#[tokio::test]
+async fn a_panic_of_a_job_turns_the_health_red_until_the_job_works_again() {
+    let services = TestServices::new().await;
+    assert_eq!(judge(&services).await, (0, vec![]));
+    let (work, mut starts) = (Arc::new(Semaphore::new(0)), 0);
+    let offered = work.clone();
+    services.jobs.spawn("fragile", move || {
+        starts += 1;
+        let (work, starts) = (offered.clone(), starts);
+        async move {
+            assert!(starts > 1, "the first run fails");
+            while let Ok(permit) = work.acquire().await {
+                jobs::round(async { permit.forget() }).await;
+            }
+        }
+    });
+    let job = || services.jobs.reports().remove(0);
+    wait_until("the panic", || job().panics == 1).await;
+    assert_eq!(judge(&services).await, (2, vec!["job-failed".to_owned()]));
+    wait_until("the restart", || job().state == JobState::Recovering).await;
+    assert_eq!(judge(&services).await.0, 2, "a restart proves nothing yet");
+
+    work.add_permits(1);
+    wait_until("a round", || job().last_run.is_some()).await;
+    assert_eq!(judge(&services).await, (0, vec![]));
+    let status = services.health.current_status();
+    let error = status.jobs[0].last_error.as_deref();
+    assert_eq!(error, Some("panic: the first run fails"));
+    let page = services.health.metrics((0, 0)).await.unwrap();
+    for line in [
+        r#"cellfs_job_panics_total{name="fragile"} 1"#,
+        r#"cellfs_job_state{name="fragile",state="idle"} 1"#,
+        r#"cellfs_job_state{name="fragile",state="restarting"} 0"#,
+    ] {
+        assert!(page.lines().any(|it| it == line), "{line} is not in {page}");
+    }
+}
+
+#[tokio::test]
+async fn the_worst_reason_comes_first() {
+    let services = TestServices::new().await;
+    services.members.require_peers().unwrap().set_paused(true);
+    assert_eq!(judge(&services).await, (1, vec!["paused".to_owned()]));
+    let failure = ("broken".parse().unwrap(), "cannot be opened".to_owned());
+    services.volumes.open_failures().extend([failure]);
+    let (color, codes) = judge(&services).await;
+    assert_eq!((color, codes.join(" ").as_str()), (2, "writes-fail paused"));
+}

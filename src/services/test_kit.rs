@@ -1,0 +1,64 @@
+//! The services of a cell with one member, for unit tests. No job of theirs runs, nothing is mounted,
+//! and no port serves clients.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use tempfile::TempDir;
+
+use super::wiring::{ServiceInputs, Services};
+use crate::base::config::ConfigLayer;
+use crate::interfaces::fuse::folders::FolderTable;
+use crate::network::peers::{CellMembership, PeerNetwork};
+use crate::network::test_kit::loopback_config;
+
+/// The services on a temporary state directory. The member is called `only`.
+pub(super) struct TestServices {
+    services: Arc<Services>,
+    _dir: TempDir,
+}
+
+impl Deref for TestServices {
+    type Target = Services;
+
+    fn deref(&self) -> &Services {
+        &self.services
+    }
+}
+
+impl TestServices {
+    pub(super) async fn new() -> Self {
+        Self::with_membership(false).await
+    }
+
+    pub(super) async fn read_only() -> Self {
+        Self::with_membership(true).await
+    }
+
+    async fn with_membership(is_read_only_member: bool) -> Self {
+        let dir = TempDir::new().unwrap();
+        let config = loopback_config(&dir, "only");
+        let cell = CellMembership::found(&config.key, dir.path(), "only").unwrap();
+        let layer = ConfigLayer {
+            state: Some(dir.path().to_owned()),
+            name: Some("only".to_owned()),
+            ..ConfigLayer::default()
+        };
+        let inputs = ServiceInputs {
+            options: layer.options(None).unwrap(),
+            key: config.key.clone(),
+            cell: cell.id(),
+            is_read_only_member,
+            folders: Arc::new(FolderTable::default()),
+            inherited_volumes: Default::default(),
+        };
+        let (services, _queue) = Services::open(inputs).unwrap();
+        let requests = Arc::new(services.request_table());
+        let (peers, _events) = PeerNetwork::start(config, cell, requests).await.unwrap();
+        services.members.connect(peers);
+        Self {
+            services,
+            _dir: dir,
+        }
+    }
+}
