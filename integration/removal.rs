@@ -19,8 +19,9 @@ use cellfs::base::stamp::Dot;
 use cellfs::fs::RenameMode;
 use cellfs::model::record::git_tree;
 use cellfs::storage::git::objects::{ObjectKind, ObjectStore};
-use cellfs::volume::gaps::{HistoryRule, PurgeSelection};
 use cellfs::volume::inode::ROOT_INO;
+use cellfs::volume::removal::LocalHistoryPlan;
+use cellfs::volume::removal::{HistoryRule, PurgeSelection};
 
 use crate::harness::{git, rounds};
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
@@ -122,8 +123,11 @@ impl RemovalRun {
 
     /// Records a new line. A purge that the node does not know yet may remove it.
     fn add_line(&mut self, node: usize, path: &str) {
-        let (line, gaps) = (self.new_line(), self.cell.nodes[node].gaps().expect("gaps"));
-        let is_known = |dot: &Dot| gaps.purges.iter().any(|it| it.0.stamp.dot() == *dot);
+        let (line, removals) = (
+            self.new_line(),
+            self.cell.nodes[node].removals().expect("removals"),
+        );
+        let is_known = |dot: &Dot| removals.purges.iter().any(|it| it.0.stamp.dot() == *dot);
         if path.starts_with(SECRET) {
             self.lines.exposed.insert(line.clone());
         }
@@ -199,7 +203,7 @@ impl RemovalRun {
         };
         let volume = &self.cell.nodes[node];
         let plan = volume
-            .plan_cut(&rule, self.times[step] + 1000, &[])
+            .plan_cut(&rule, self.times[step] + 1000, &[], &[])
             .expect("planned");
         if plan.is_new && volume.commit_cut(&plan).expect("cut") {
             self.note(node, "  done");
@@ -235,7 +239,7 @@ impl RemovalRun {
         assert!(volume.commit_purge(selection, plan).expect("purged"));
         assert_eq!(self.cell.folder_files(node).get(SECRET), None);
         self.purges
-            .push(volume.gaps().expect("gaps").purges[0].0.stamp.dot());
+            .push(volume.removals().expect("removals").purges[0].0.stamp.dot());
         self.lines.required = &self.lines.required - &self.lines.exposed;
         self.lines.purged.extend(purged);
     }
@@ -248,8 +252,8 @@ impl RemovalRun {
             return;
         }
         self.note(node, "prune");
-        let mut gaps = volume.gaps().expect("gaps");
-        let objects = Arc::make_mut(&mut Arc::make_mut(&mut gaps).objects);
+        let mut removals = volume.removals().expect("removals");
+        let objects = Arc::make_mut(&mut Arc::make_mut(&mut removals).objects);
         let view = volume.view();
         match self.mutant {
             Some(RemovalMutant::PrunesPastTheCut) => {
@@ -270,14 +274,16 @@ impl RemovalRun {
             }
             _ => {}
         }
-        volume.prune(gaps, Arc::new(Vec::new)).expect("pruned");
+        volume
+            .prune(removals, Arc::new(Vec::new), &LocalHistoryPlan::default())
+            .expect("pruned");
     }
 
     /// Pulls into the clone, or pushes a new file from it.
     fn use_clone(&mut self, node: usize) {
         self.prune(node);
         let volume = self.cell.nodes[node].clone();
-        if !volume.has_applied_purges() {
+        if !volume.remover().has_applied_purges() {
             return;
         }
         let Some(base) = self
@@ -434,7 +440,7 @@ impl RemovalRun {
             assert_eq!(self.cell.folder_files(node), files, "node {node}");
             assert_eq!(self.cell.read_default(node), tip, "node {node}");
             self.check_repository(node, tip);
-            assert_eq!(self.cell.nodes[node].warnings(), [""; 0]);
+            assert_eq!(self.cell.nodes[node].warnings().lines(), [""; 0]);
         }
     }
 }

@@ -191,7 +191,7 @@ impl VolumeFs {
     /// Reloads the attributes from the root record if `ino` is the root.
     fn refresh_root(&self, table: &mut InodeTable, ino: InodeNumber) -> FsResult<()> {
         if ino == crate::volume::inode::ROOT_INO {
-            self.volume.load_root(table)?;
+            table.load_root(self.volume.cx())?;
         }
         Ok(())
     }

@@ -1,6 +1,10 @@
 //! A volume on a single node: the git repository, the journal, the inode table behind the mounts,
 //! and the worker thread that commits, merges and advances the view.
 //!
+//! Four parts are types of their own, and never see [`Volume`]. The export, the receiver of pushes
+//! and the remover of history read through a [`store::VolumeStore`]; the last two commit through
+//! the trait in `writer.rs`. The tree of local paths needs neither.
+//!
 //! Invariants: only the worker changes the view, with a single swap under the table lock. Objects
 //! are durable before the head record, and the head record is durable before the announcement. The
 //! table lock is never held during an fsync, a network wait or a kernel notification.
@@ -10,23 +14,23 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::thread::JoinHandle;
 
+use crate::base::commit_time::CommitTimes;
 use crate::base::durable;
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::name::EntryName;
-use crate::base::stamp::Stamp;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::change::RecordChange;
-use crate::storage::git::objects::{GitObject, ObjectStore};
+use crate::storage::git::objects::ObjectStore;
 use crate::storage::git::pack;
 use crate::storage::git::repo::BareRepo;
 use crate::storage::journal::{Journal, JournalEntry, JournalPatch};
 
+mod ancestry;
 mod apply_changes;
 mod attribute_lint;
 pub mod attribute_scan;
@@ -37,16 +41,14 @@ mod clients;
 mod commit;
 mod compare;
 mod containers;
-mod copy_state;
+pub mod counters;
 pub mod derive;
 mod disk_full;
-mod dots;
 pub mod error;
 pub mod evict;
 pub mod expire;
 mod export;
 mod fetch_content;
-pub mod gaps;
 mod git;
 mod growth;
 mod growth_checks;
@@ -57,10 +59,10 @@ pub mod inode_table;
 mod journal_trim;
 pub mod large;
 pub mod large_file_list;
+mod level_wait;
 pub mod local;
 pub mod name_change;
 mod names;
-pub mod numbers;
 pub mod offline;
 pub mod overlay_file;
 mod passthrough;
@@ -69,40 +71,50 @@ mod prehash;
 mod preview;
 mod preview_source;
 pub mod preview_table;
+mod pruning;
 mod publish;
 mod push;
 mod read_only;
 mod reconcile;
 pub mod recover;
 mod ref_files;
-mod replica_wait;
-mod root;
+pub mod removal;
+mod retained;
 mod separation;
 pub mod size_holds;
 mod snapshot_contents;
 mod startup;
+pub mod store;
 mod submodule;
 mod threshold;
-mod times;
 pub mod versions;
 pub mod view;
 mod warnings;
 mod worker;
 mod write_detector;
+mod writer;
 
-use chain::{CommitContext, CommitStorage};
+use chain::CommitStorage;
+use counters::BranchCounters;
 use error::VolumeError;
+use export::HistoryExport;
 use inode_table::{CacheInvalidation, InodeTable, LookupContext};
-use numbers::BranchCounters;
 use preview_table::FilePreview;
+use push::PushReceiver;
+use ref_files::RefFiles;
+use removal::HistoryRemover;
+use store::VolumeStore;
 use view::{HeadInfo, View};
+use warnings::VolumeWarnings;
+use writer::CommitWriter;
 
 pub use crate::base::ref_update::RequestedRefUpdate;
 pub use apply_changes::ChangeRequest;
 pub use export::CloneFilter;
+pub use ignore::LocalEntry;
+pub use level_wait::LevelWaiter;
 pub use push::RefVerdict;
 pub use push::upstream::UpstreamRelation;
-pub use replica_wait::ReplicaWaiter;
 
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
@@ -135,7 +147,7 @@ pub trait CommitListener: Send + Sync {
     fn admitted(&self, _volume: &VolumeName) {}
 
     /// Called when the view has got a cut or a purge.
-    fn gaps_changed(&self) {}
+    fn removals_changed(&self) {}
 
     /// Returns whether any peer would receive a preview.
     fn wants_previews(&self) -> bool {
@@ -163,30 +175,35 @@ impl AuthorIdentity {
     }
 }
 
+/// Where an opened volume gets its inode table and its uncommitted writes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeStart {
+    /// From the journal, as after a crash.
+    Recover,
+    /// From the previous process, whose mounts continue; see [`handover`].
+    TakeOver,
+}
+
 enum WorkerRequest {
     Wake,
     AdmitHeads(Vec<Oid>, SyncSender<VolumeResult<()>>),
-    Cover(Vec<Oid>, SyncSender<VolumeResult<()>>),
-    PublishMain(SyncSender<VolumeResult<Option<Oid>>>),
-    Push(
-        Vec<RequestedRefUpdate>,
-        bool,
-        SyncSender<VolumeResult<Vec<RefVerdict>>>,
-    ),
     Run(apply_changes::WorkerJob),
-    Flush(SyncSender<VolumeResult<()>>),
+
     Stop(SyncSender<VolumeResult<()>>),
 }
 
 /// A replicated tree as stored and served by the local node. See the module documentation.
 pub struct Volume {
-    name: VolumeName,
-    dir: PathBuf,
-    author: AuthorIdentity,
+    store: Arc<VolumeStore>,
     repo: Arc<BareRepo>,
-    cache: TrieCache,
-    journal: Journal,
-    table: Mutex<InodeTable>,
+    journal: Arc<Journal>,
+    table: Arc<Mutex<InodeTable>>,
+    export: Arc<HistoryExport>,
+    remover: Arc<HistoryRemover>,
+    pushes: PushReceiver,
+    local: local::LocalTree,
+    ref_files: Arc<RefFiles>,
+    warnings: Arc<VolumeWarnings>,
     work: SyncSender<WorkerRequest>,
     /// Set while a wake-up is in the worker's queue.
     woken: AtomicBool,
@@ -196,23 +213,16 @@ pub struct Volume {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     size_holds: size_holds::SizeHolds,
     listener: Arc<dyn CommitListener>,
-    replica_waiter: OnceLock<Arc<dyn ReplicaWaiter>>,
+    level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
     blobs: blobs::BlobCache,
     large: large::LargeFileState,
-    copy_states: copy_state::CopyStateLog,
+    retained: retained::RetainedFileLog,
     /// Write-locked during eviction of large-file content. Read-locked while storing content that
     /// no commit references yet.
     eviction_lock: RwLock<()>,
     expiry: expire::ExpiryState,
-    gap_state: gaps::GapState,
-    arrivals: times::ArrivalWatch,
-    local: local::LocalTree,
     ignore_cache: ignore::IgnoreCache,
-    refs: ref_files::RefCache,
-    published: publish::PublishState,
-    warnings: warnings::WarningTable,
     overlay_counter: AtomicU64,
-    export: export::ExportState,
     worker: Mutex<Option<JoinHandle<()>>>,
     commit_error: Mutex<Option<String>>,
     journal_damage: OnceLock<String>,
@@ -228,13 +238,14 @@ pub struct Volume {
 impl std::fmt::Debug for Volume {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Volume")
-            .field("name", &self.name)
+            .field("name", &self.store.name)
             .finish_non_exhaustive()
     }
 }
 
 impl Volume {
-    /// Opens or creates the volume stored in `dir`, runs crash recovery, and starts the worker.
+    /// Opens or creates the volume stored in `dir`, and starts the worker. Files of more than
+    /// `large_above` bytes are split into chunks.
     ///
     /// # Errors
     /// Fails on a file system, object store or journal error.
@@ -243,74 +254,64 @@ impl Volume {
         name: VolumeName,
         author: AuthorIdentity,
         listener: Arc<dyn CommitListener>,
-    ) -> VolumeResult<Arc<Self>> {
-        Self::open_with_threshold(dir, name, author, listener, large::NEVER)
-    }
-
-    /// Like [`Volume::open`], but splits files of more than `large_above` bytes into chunks.
-    ///
-    /// # Errors
-    /// See [`Volume::open`].
-    pub fn open_with_threshold(
-        dir: &Path,
-        name: VolumeName,
-        author: AuthorIdentity,
-        listener: Arc<dyn CommitListener>,
         large_above: u64,
-    ) -> VolumeResult<Arc<Self>> {
-        Self::open_inner(dir, name, author, listener, large_above, false)
-    }
-
-    /// Opens a volume handed over by the previous process; see [`handover`].
-    ///
-    /// # Errors
-    /// See [`Volume::open`].
-    pub fn open_after_handover(
-        dir: &Path,
-        name: VolumeName,
-        author: AuthorIdentity,
-        listener: Arc<dyn CommitListener>,
-        large_above: u64,
-    ) -> VolumeResult<Arc<Self>> {
-        Self::open_inner(dir, name, author, listener, large_above, true)
-    }
-
-    fn open_inner(
-        dir: &Path,
-        name: VolumeName,
-        author: AuthorIdentity,
-        listener: Arc<dyn CommitListener>,
-        large_above: u64,
-        is_handover: bool,
+        start: VolumeStart,
     ) -> VolumeResult<Arc<Self>> {
         durable::create_dirs(dir)?;
         durable::create_dirs(&dir.join("overlay"))?;
         let repo = Arc::new(BareRepo::create(&dir.join("git"))?);
         let (journal, found) = Journal::open(&dir.join("journal"))?;
         let (work, inbox) = sync_channel(WORK_QUEUE);
-        let mut random = [0; 8];
-        getrandom::fill(&mut random).map_err(|e| std::io::Error::other(e.to_string()))?;
-        let numbers = BranchCounters::begin(u64::from_le_bytes(random));
-        let below: Arc<dyn ObjectStore> = repo.clone();
-        let cache = TrieCache::default();
-        let view = derive::derive_view(below, &cache, Vec::new())?;
-        let volume = Arc::new(Self {
+        let random = getrandom::u64().map_err(|e| std::io::Error::other(e.to_string()))?;
+        let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;
+        let table = InodeTable::new(view, BranchCounters::begin(random));
+        let (journal, table) = (Arc::new(journal), Arc::new(Mutex::new(table)));
+        let warnings = Arc::new(VolumeWarnings::new(name.clone()));
+        let store = VolumeStore::new(
+            dir,
             name,
+            author,
+            repo.clone(),
+            journal.clone(),
+            table.clone(),
+        );
+        let store = Arc::new(store);
+        let export = Arc::new(HistoryExport::new(store.clone()));
+        let told = listener.clone();
+        let on_change = Box::new(move || told.removals_changed());
+        let remover = Arc::new(HistoryRemover::load(
+            store.clone(),
+            export.clone(),
+            on_change,
+        ));
+        let ref_files = Arc::new(RefFiles::new(
+            store.clone(),
+            remover.clone(),
+            warnings.clone(),
+        ));
+        let pushes = PushReceiver::new(
+            store.clone(),
+            export.clone(),
+            remover.clone(),
+            ref_files.clone(),
+        );
+        let volume = Arc::new(Self {
+            store,
+            repo,
+            journal,
+            table,
+            export,
+            remover,
+            pushes,
+            local: local::LocalTree::open(dir.join("local"), start == VolumeStart::TakeOver)?,
+            ref_files,
+            warnings,
             blobs: blobs::BlobCache::new(&dir.join("cache"))?,
             large: large::LargeFileState::new(large_above),
-            copy_states: copy_state::CopyStateLog::open(dir.join("away"))?,
+            retained: retained::RetainedFileLog::open(dir.join("away"))?,
             eviction_lock: RwLock::default(),
             expiry: expire::ExpiryState::default(),
-            gap_state: gaps::GapState::load(dir),
-            arrivals: times::ArrivalWatch::default(),
-            local: local::LocalTree::open(dir.join("local"), is_handover)?,
             ignore_cache: ignore::IgnoreCache::default(),
-            dir: dir.to_owned(),
-            author,
-            repo,
-            cache,
-            journal,
-            table: Mutex::new(InodeTable::new(view, numbers, inode_table::FIRST_FRESH)),
             work,
             woken: AtomicBool::new(false),
             #[cfg(test)]
@@ -318,12 +319,8 @@ impl Volume {
             invalidators: RwLock::default(),
             size_holds: size_holds::SizeHolds::default(),
             listener,
-            replica_waiter: OnceLock::new(),
-            refs: ref_files::RefCache::default(),
-            published: publish::PublishState::default(),
-            warnings: Mutex::default(),
+            level_waiter: OnceLock::new(),
             overlay_counter: AtomicU64::new(1),
-            export: export::ExportState::default(),
             worker: Mutex::default(),
             commit_error: Mutex::default(),
             journal_damage: OnceLock::new(),
@@ -332,37 +329,31 @@ impl Volume {
             refuses_commits: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
         });
-        match is_handover {
-            true => volume.take_over(&found)?,
-            false => {
+        match start {
+            VolumeStart::TakeOver => volume.take_over(&found)?,
+            VolumeStart::Recover => {
                 volume.remove_handover_file();
                 startup::recover(&volume, found)?;
             }
         }
-        volume.gaps()?;
-        volume.start(inbox)?;
+        volume.removals()?;
+        volume.pushes.load_positions();
+        let me = volume.clone();
+        let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));
+        *lock(&volume.worker) = Some(thread.spawn(move || worker::run(&me, &inbox))?);
         Ok(volume)
-    }
-
-    fn start(self: &Arc<Self>, inbox: Receiver<WorkerRequest>) -> VolumeResult<()> {
-        let me = Arc::clone(self);
-        let handle = std::thread::Builder::new()
-            .name(format!("vol-{}", self.name))
-            .spawn(move || worker::run(&me, &inbox))?;
-        *lock(&self.worker) = Some(handle);
-        Ok(())
     }
 
     /// Returns the volume's name.
     #[must_use]
     pub fn name(&self) -> &VolumeName {
-        &self.name
+        &self.store.name
     }
 
     /// Returns the directory where the volume is stored.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        &self.store.dir
     }
 
     /// Returns the git repository.
@@ -374,7 +365,7 @@ impl Volume {
     /// Returns the cache of decoded records.
     #[must_use]
     pub fn cache(&self) -> &TrieCache {
-        &self.cache
+        &self.store.cache
     }
 
     /// Returns the journal.
@@ -386,21 +377,49 @@ impl Volume {
     /// Returns the id of the local node.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.author.node
+        self.store.author.node
     }
 
-    pub(crate) fn author(&self) -> &AuthorIdentity {
-        &self.author
+    /// Returns the stored history.
+    #[must_use]
+    pub fn store(&self) -> &VolumeStore {
+        &self.store
     }
 
-    /// Returns the context for creating commits in the volume.
-    pub(crate) fn commit_context(&self) -> CommitContext<'_> {
-        CommitContext {
-            objects: self.repo.clone(),
-            cache: &self.cache,
-            author: &self.author,
-            disk: self,
-        }
+    /// Returns the form of the history that git clients see.
+    #[must_use]
+    pub fn export(&self) -> &HistoryExport {
+        &self.export
+    }
+
+    /// Returns the receiver of git pushes.
+    #[must_use]
+    pub fn pushes(&self) -> &PushReceiver {
+        &self.pushes
+    }
+
+    /// Returns the part that cuts and purges the history.
+    #[must_use]
+    pub fn remover(&self) -> &HistoryRemover {
+        &self.remover
+    }
+
+    /// Returns the paths that stay on this node.
+    #[must_use]
+    pub fn local(&self) -> &local::LocalTree {
+        &self.local
+    }
+
+    /// Returns the warnings for `cellfs status`.
+    #[must_use]
+    pub fn warnings(&self) -> &VolumeWarnings {
+        &self.warnings
+    }
+
+    /// Returns the times of the commits, including all commits of the current view.
+    #[must_use]
+    pub fn commit_times(&self) -> &CommitTimes {
+        self.store.commit_times()
     }
 
     /// Locks the inode table. Poisoning is ignored: a panic under the lock leaves at worst a stale
@@ -412,16 +431,12 @@ impl Volume {
     pub(crate) fn cx(&self) -> LookupContext<'_> {
         LookupContext {
             repo: &self.repo,
-            cache: &self.cache,
+            cache: &self.store.cache,
         }
     }
 
     pub(crate) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
-        RecordStore::new(&*view.stage, &self.cache)
-    }
-
-    pub(crate) fn source_of<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
-        RecordStore::new(objs, &self.cache)
+        self.store.source(view)
     }
 
     /// Appends a journal entry and queues the entry's metadata changes for the next commit.
@@ -467,7 +482,7 @@ impl Volume {
             return Ok(());
         }
         let pack = pack::encode(&objects)?;
-        CommitStorage::hold(self, pack, objects)
+        self.store.hold(pack, objects)
     }
 
     /// Wakes the worker because there is work to commit.
@@ -506,35 +521,14 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn cover(&self, heads: Vec<Oid>) -> VolumeResult<()> {
-        self.call_worker(|tx| WorkerRequest::Cover(heads, tx))
-    }
-
-    /// Fixes the view as a commit for git clients and points the default branch at it.
-    ///
-    /// # Errors
-    /// If the store fails.
-    pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
-        self.export_heads()?;
-        self.call_worker(WorkerRequest::PublishMain)
-    }
-
-    /// Applies the ref updates of a git push. The pushed objects must be durable in the repository.
-    /// With `atomic`, a single rejected update rejects the whole push.
-    ///
-    /// # Errors
-    /// Fails on an object store error. A rejected ref is reported as a verdict, not as an error.
-    pub fn push(
-        &self,
-        updates: Vec<RequestedRefUpdate>,
-        atomic: bool,
-    ) -> VolumeResult<Vec<RefVerdict>> {
-        self.repo.refresh();
-        self.export_heads()?;
-        self.check_replicable(&updates)?;
-        let verdicts = self.call_worker(|tx| WorkerRequest::Push(updates, atomic, tx))?;
-        // The pusher may look at the folder as soon as git returns.
-        self.wait_for_invalidations();
-        Ok(verdicts)
+        self.run_on_worker(move |worker| {
+            worker.commit(false)?;
+            let view = worker.volume.view();
+            match view.heads.iter().any(|head| heads.contains(&head.id)) {
+                true => worker.checkpoint(&view),
+                false => Ok(()),
+            }
+        })?
     }
 
     /// Waits until every earlier write is committed.
@@ -542,7 +536,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
-        self.call_worker(WorkerRequest::Flush)
+        self.run_on_worker(|worker| worker.commit(true).and_then(|()| worker.flush_held()))?
     }
 
     /// Commits the remaining changes and stops the worker.
@@ -555,7 +549,7 @@ impl Volume {
         if let Some(h) = handle
             && h.join().is_err()
         {
-            tracing::error!(volume = %self.name, "the volume's worker thread panicked");
+            tracing::error!(volume = %self.store.name, "the volume's worker thread panicked");
         }
         done
     }
@@ -585,24 +579,18 @@ impl Volume {
         self.journal_damage.get().map(String::as_str)
     }
 
-    fn set_journal_damage(&self, what: String) {
-        self.journal_damage.get_or_init(|| what);
-    }
-
     fn set_commit_error(&self, why: Option<String>) {
         *lock(&self.commit_error) = why;
     }
 
     /// Registers a mount for cache invalidations.
     pub fn watch(&self, mount: MountId, to: Arc<dyn CacheInvalidator>) {
-        let mut n = write_lock(&self.invalidators);
-        n.insert(mount, to);
+        write_lock(&self.invalidators).insert(mount, to);
     }
 
     /// Unregisters a mount.
     pub fn unwatch(&self, mount: MountId) {
-        let mut n = write_lock(&self.invalidators);
-        n.remove(&mount);
+        write_lock(&self.invalidators).remove(&mount);
     }
 
     /// Returns the sizes that mounts report for files that have just grown.
@@ -613,86 +601,32 @@ impl Volume {
 
     /// Whether this node shows the volume in more than one folder.
     pub(crate) fn has_several_mounts(&self) -> bool {
-        self.invalidators
-            .read()
-            .is_ok_and(|mounts| mounts.len() > 1)
+        read_lock(&self.invalidators).len() > 1
     }
 
     /// Sends invalidations to every mount apart from `except`.
     pub(crate) fn invalidate_mounts(&self, except: Option<MountId>, stale: Vec<CacheInvalidation>) {
-        let to: Vec<Arc<dyn CacheInvalidator>> = {
-            let n = read_lock(&self.invalidators);
-            n.iter()
-                .filter(|(id, _)| Some(**id) != except)
-                .map(|(_, t)| t.clone())
-                .collect()
-        };
-        for t in to {
-            t.invalidate(&stale);
+        if stale.is_empty() {
+            return;
+        }
+        let mounts = read_lock(&self.invalidators).clone();
+        for (_, mount) in mounts.iter().filter(|(id, _)| Some(**id) != except) {
+            mount.invalidate(&stale);
         }
     }
 
     /// Waits until every mount shows the current view; see
     /// [`CacheInvalidator::wait_until_applied`].
     fn wait_for_invalidations(&self) {
-        let to: Vec<Arc<dyn CacheInvalidator>> = {
-            let n = read_lock(&self.invalidators);
-            n.values().cloned().collect()
-        };
-        for t in to {
-            t.wait_until_applied();
-        }
+        let mounts = read_lock(&self.invalidators).clone();
+        mounts.values().for_each(|mount| mount.wait_until_applied());
     }
 
     fn overlay_dir(&self) -> PathBuf {
-        self.dir.join("overlay")
+        self.store.dir.join("overlay")
     }
 
     fn next_overlay_number(&self) -> u64 {
         self.overlay_counter.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
-    #[must_use]
-    pub fn path_of(table: &InodeTable, ino: inode::InodeNumber) -> Vec<EntryName> {
-        let mut out = Vec::new();
-        let mut at = ino;
-        while let Some((dir, name)) = table.inodes.get(&at).and_then(|i| i.place.clone()) {
-            out.push(name);
-            at = dir;
-            if out.len() > 4096 {
-                break;
-            }
-        }
-        out.reverse();
-        out
-    }
-}
-
-impl CommitStorage for Volume {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        let log = || self.journal.append(&JournalEntry::Objects(pack));
-        self.repo.hold(objects, log)?;
-        Ok(())
-    }
-
-    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        Ok(self.repo.flush(objects)?)
-    }
-
-    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
-        Ok(self.journal.append(entry)?)
-    }
-
-    fn last(&self) -> u64 {
-        self.journal.last()
-    }
-
-    fn sync(&self, number: u64) -> VolumeResult<()> {
-        Ok(self.journal.sync(number)?)
-    }
-
-    fn author_time_ms(&self, stamp: Stamp) -> Option<u64> {
-        self.own_commit_ms(stamp)
     }
 }

@@ -219,10 +219,10 @@ fn an_unwritable_ref_is_reported_and_written_after_the_repair() {
     std::fs::remove_file(&head).expect("removed");
     std::fs::create_dir(&head).expect("made");
     cell.restart();
-    assert!(cell.nodes[0].warnings()[0].contains("HEAD: Is a directory"));
+    assert!(cell.nodes[0].warnings().lines()[0].contains("HEAD: Is a directory"));
     cell.set(0, "tags/w", Some(commit));
     assert_eq!(visible_refs(cell.nodes[0].repo()).len(), 3);
     std::fs::remove_dir(&head).expect("removed");
     cell.read_default(0);
-    assert!(head.is_file() && cell.nodes[0].warnings().is_empty());
+    assert!(head.is_file() && cell.nodes[0].warnings().lines().is_empty());
 }

@@ -412,7 +412,7 @@ impl PushSequence {
             );
             let head = std::fs::read_to_string(volume.repo().path().join("HEAD")).expect("HEAD");
             assert_eq!(head, format!("ref: {default}\n"));
-            assert_eq!(volume.warnings(), [""; 0]);
+            assert_eq!(volume.warnings().lines(), [""; 0]);
         }
     }
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use cellfs::base::clock::now_ms;
 use cellfs::base::path::VolumePath;
 use cellfs::fs::RenameMode;
-use cellfs::model::record::gaps::findings::UnlistedFate;
+use cellfs::model::record::removal::findings::UnlistedFate;
 use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
-use cellfs::volume::gaps::{PurgePlan, PurgeSelection};
 use cellfs::volume::inode::ROOT_INO;
+use cellfs::volume::removal::LocalHistoryPlan;
+use cellfs::volume::removal::{PurgePlan, PurgeSelection};
 
 use crate::harness::git;
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
@@ -46,8 +47,12 @@ fn purge(cell: &LocalCell, node: usize, path: &str, before_ms: Option<u64>) -> P
 fn prune(cell: &LocalCell) {
     for volume in &cell.nodes {
         if volume.needs_prune().expect("checked") {
-            let gaps = volume.gaps().expect("gaps");
-            assert!(volume.prune(gaps, Arc::new(Vec::new)).expect("pruned"));
+            let removals = volume.removals().expect("removals");
+            assert!(
+                volume
+                    .prune(removals, Arc::new(Vec::new), &LocalHistoryPlan::default())
+                    .expect("pruned")
+            );
         }
     }
 }
@@ -97,9 +102,9 @@ fn copies(cell: &LocalCell, text: &str) -> usize {
 
 /// Returns the paths that node 0 names as kept, and those that it names as removed.
 fn named(cell: &LocalCell) -> [String; 2] {
-    let gaps = cell.nodes[0].gaps().expect("gaps");
-    let kept: Vec<_> = gaps.kept_versions().collect();
-    [kept, gaps.unlisted(UnlistedFate::Removed).collect()].map(|all| {
+    let removals = cell.nodes[0].removals().expect("removals");
+    let kept: Vec<_> = removals.kept_versions().collect();
+    [kept, removals.unlisted(UnlistedFate::Removed).collect()].map(|all| {
         let paths = all.iter().map(|it| String::from_utf8_lossy(&it.2.path));
         Vec::from_iter(BTreeSet::from_iter(paths)).join(" ")
     })
@@ -222,9 +227,9 @@ fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
         [SECRET, edits[0], edits[1]].map(|it| copies(&cell, it)),
         [0, 2, 2]
     );
-    let gaps = cell.nodes[0].gaps().expect("gaps");
+    let removals = cell.nodes[0].removals().expect("removals");
     assert_eq!(
-        BTreeSet::from_iter(gaps.kept_versions().map(|it| it.2.blob)),
+        BTreeSet::from_iter(removals.kept_versions().map(|it| it.2.blob)),
         edits
             .map(|text| id_of(ObjectKind::Blob, text.as_bytes()))
             .into()

@@ -17,7 +17,7 @@ use cellfs::model::record::change::{MetadataUpdate, RecordChange};
 use cellfs::model::record::model::FileKind;
 use cellfs::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs::storage::journal::JournalPatch;
-use cellfs::volume::numbers::BranchCounters;
+use cellfs::volume::counters::BranchCounters;
 use cellfs::volume::view::View;
 use testkit::SeededRng;
 
@@ -111,7 +111,7 @@ impl SimUser<'_> {
                 58..72 => self.rename(&all, FileKind::File),
                 72..80 => self.make_dir(&all),
                 80..90 => self.rename(&all, FileKind::Dir),
-                90..95 => self.save_over(&all),
+                90..95 => self.save(&all),
                 _ => self.remove_dir(&all),
             };
             if done.is_some() {
@@ -208,32 +208,40 @@ impl SimUser<'_> {
         let data = bytes.into_bytes();
         let blob = id_of(ObjectKind::Blob, &data);
         let fresh = self.counters.allocate_file_id();
-        let changes = intent::write(self.sight(), shown, (FileKind::File, blob), fresh);
+        let changes = intent::write_over(
+            self.sight(),
+            (shown.id(), shown),
+            (FileKind::File, blob),
+            fresh,
+        );
         let mut changes = changes.expect("a view is whole");
         changes.push(self.mtime(shown.id()));
-        let id = shown.id();
-        let open = JournalPatch::Open {
-            id,
-            base: shown.versions.iter().map(|v| v.content).collect(),
-            kind: FileKind::File,
-            blob: shown.blob,
-        };
-        let mtime = self.now_ns;
-        let size = JournalPatch::Size { id, len: 0, mtime };
-        let bytes = JournalPatch::Bytes {
-            id,
-            at: 0,
-            data: data.clone(),
-            mtime,
-        };
         Some(UserAction {
-            patches: vec![open, size, bytes],
+            patches: self.write_patches(shown, &data),
             changes,
             blobs: vec![data],
             wrote: BTreeSet::from([token]),
             ended: before.difference(&after).copied().collect(),
             note: format!("write {path} t{token}"),
         })
+    }
+
+    /// Returns what a mount journals when a file gets other bytes.
+    fn write_patches(&self, shown: &VisibleEntry, data: &[u8]) -> Vec<JournalPatch> {
+        let (id, mtime) = (shown.id(), self.now_ns);
+        let open = JournalPatch::Open {
+            id,
+            base: shown.versions.iter().map(|v| v.content).collect(),
+            kind: FileKind::File,
+            blob: shown.blob,
+        };
+        let bytes = JournalPatch::Bytes {
+            id,
+            at: 0,
+            data: data.to_vec(),
+            mtime,
+        };
+        vec![open, JournalPatch::Size { id, len: 0, mtime }, bytes]
     }
 
     fn meta(&self, changes: Vec<RecordChange>, ended: BTreeSet<u64>, note: String) -> UserAction {
@@ -314,21 +322,28 @@ impl SimUser<'_> {
         Some(self.meta(changes, ended, format!("rename {from} {to}")))
     }
 
-    /// Saves like an editor, by renaming a file over the target.
-    fn save_over(&mut self, all: &EntriesByPath) -> Option<UserAction> {
+    /// Saves like an editor, by renaming a file over the target. As in `src/fs/save.rs`, the journal
+    /// gets the deletion and the bytes, and the commit writes over the target.
+    fn save(&mut self, all: &EntriesByPath) -> Option<UserAction> {
         let (from, to) = (
             self.some(all, FileKind::File)?,
             self.some(all, FileKind::File)?,
         );
-        if from == to {
+        let (new, old) = (&all[&from], &all[&to]);
+        if from == to || !(intent::is_plain_file(new) && intent::is_plain_file(old)) {
             return None;
         }
-        let mut ended = self.tokens_at(&all[&to]);
-        let kept = self.tokens_at(&all[&from]);
-        ended.retain(|t| !kept.contains(t));
+        let ended = &self.tokens_at(old) - &self.tokens_at(new);
+        let deleted = intent::delete(self.sight(), new).expect("a view is whole");
+        let mut action = self.meta(deleted, ended, format!("save {from} over {to}"));
+        let data = text(&*self.view.stage, &new.blob).into_bytes();
         let fresh = self.counters.allocate_file_id();
-        let changes = intent::save_over(self.sight(), &all[&from], &all[&to], fresh);
-        let changes = changes.expect("a view is whole");
-        Some(self.meta(changes, ended, format!("save {from} over {to}")))
+        let written =
+            intent::write_over(self.sight(), (old.id(), old), (new.kind, new.blob), fresh);
+        action.changes.extend(written.expect("a view is whole"));
+        action.changes.push(self.mtime(old.id()));
+        action.patches.extend(self.write_patches(old, &data));
+        action.blobs.push(data);
+        Some(action)
     }
 }

@@ -25,8 +25,8 @@ use cellfs::volume::chain::{
     self, CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage,
     PreparedCommit,
 };
+use cellfs::volume::counters::BranchCounters;
 use cellfs::volume::inode::InodeContent;
-use cellfs::volume::numbers::BranchCounters;
 use cellfs::volume::recover::{self, ReplayInput};
 use cellfs::volume::view::{HeadInfo, View};
 use cellfs::volume::{AuthorIdentity, VolumeResult};

@@ -1,6 +1,6 @@
 //! Creating files, directories, symbolic links and special files.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::local_save::WaitReason;
@@ -278,30 +278,22 @@ fn add_inode(
         ..DirtyState::new(table.last_taken_entry).after_write()
     });
     let inode = VolumeInode {
-        ino,
         kind,
-        shown,
         attr,
-        place: None,
-        other_names: Vec::new(),
-        link_count: 1,
         subdirs: SubdirCount::Count(0),
         data: if kind.has_bytes() {
             memory(bytes)
         } else {
             InodeContent::None
         },
-        passthrough: None,
         pages: PageCacheState::Current,
         dirty,
         is_new: true,
-        removed: false,
-        previous_versions: Vec::new(),
+
         created_ms: clock::now_ms(),
-        lookups: 0,
         opens: u32::from(open),
         writers: u32::from(open),
-        children: HashMap::new(),
+        ..VolumeInode::new(ino, shown)
     };
     table.inodes.insert(ino, inode);
     table.by_id.insert(id, ino);

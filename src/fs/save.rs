@@ -4,6 +4,9 @@
 //! A saved file keeps the original id, so concurrent remote edits merge as with an in-place write.
 //! The new inode takes over the id, and later writes through the inode go to the original file. A
 //! backup becomes a separate file. The result does not depend on commits between the steps.
+//!
+//! The commit of a save is an [`intent::delete`] of the temporary file and an [`intent::write_over`]
+//! of the original. The merge laws and the simulator save with the same functions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +17,7 @@ use crate::base::id::{FileId, Oid};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
+use crate::model::merge::intent;
 use crate::model::merge::similarity::is_text;
 use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
@@ -57,12 +61,7 @@ pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
 }
 
 pub(super) fn is_plain(i: &VolumeInode) -> bool {
-    i.kind == FileKind::File
-        && i.shown.role == EntryRole::Main
-        && i.shown.link_records.is_empty()
-        && i.shown.links == 0
-        && !i.has_other_names()
-        && !i.removed
+    intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
 
 /// Returns whether renaming `new` over `old` is an editor save.

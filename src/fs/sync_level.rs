@@ -13,7 +13,6 @@ use crate::model::merge_drivers::BYTES_MAX;
 use crate::model::merge_drivers::attributes;
 use crate::model::merge_drivers::attributes::FILE_NAME;
 use crate::model::record::model::FileKind;
-use crate::volume::Volume;
 use crate::volume::inode::{InodeNumber, ROOT_INO};
 
 const ATTRIBUTE: &str = "level";
@@ -48,7 +47,7 @@ impl VolumeFs {
             return Ok(None);
         }
         let is_dir = inode.kind == FileKind::Dir;
-        let mut names = Volume::path_of(&table, ino);
+        let mut names = table.path_of(ino);
         let path = VolumePath::from_names(&names);
         if is_dir {
             // A directory has the level of the entries that no pattern singles out.
@@ -89,6 +88,6 @@ impl VolumeFs {
     /// Fails if the level is not reached by `deadline`. The writes stay and go on spreading.
     pub fn finish_sync(&self, sync: &PendingSync, deadline: Instant) -> FsResult<()> {
         self.volume.commit_synced(sync.ino)?;
-        (self.volume).wait_for_replicas(sync.file.as_ref(), sync.level, deadline)
+        (self.volume).wait_for_level(sync.file.as_ref(), sync.level, deadline)
     }
 }

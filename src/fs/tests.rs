@@ -13,6 +13,7 @@ use crate::model::record::model::FileKind;
 use crate::network::replicator::exchange;
 use crate::network::replicator::exchange::HaveSet;
 use crate::storage::git::{closure, incoming};
+use crate::volume::VolumeStart;
 use crate::volume::inode::{InodeNumber, ROOT_INO};
 use crate::volume::large::NEVER;
 use crate::volume::view::HeadInfo;
@@ -59,7 +60,15 @@ fn volume(dir: &Path, node: u8) -> Arc<Volume> {
         name: format!("n{node}"),
     };
     let (name, listener) = ("cell".parse().unwrap(), Arc::<CommitRecorder>::default());
-    Volume::open_with_threshold(dir, name, author, listener, ABOVE.get()).unwrap()
+    Volume::open(
+        dir,
+        name,
+        author,
+        listener,
+        ABOVE.get(),
+        VolumeStart::Recover,
+    )
+    .unwrap()
 }
 
 thread_local! {

@@ -107,7 +107,7 @@ pub struct HistoryTip {
 }
 
 struct HistoryCaches {
-    /// Keyed also by the repository's count of removals, which change the parents of commits.
+    /// Keyed also by the repository's count of prunes, which change the parents of commits.
     commits: Mutex<LruCache<(u64, Oid), Arc<HistoryCommit>>>,
     records: TrieCache,
     /// The conflicts of the most recently queried state.
@@ -170,7 +170,7 @@ impl VolumeHistory {
     /// Loads a record commit through the cache.
     fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
         let lock = || lock(&self.caches.commits);
-        let key = (self.repo.removals(), *id);
+        let key = (self.repo.prune_count(), *id);
         if let Some(s) = lock().get(&key) {
             return Ok(s.clone());
         }

@@ -18,19 +18,20 @@ mod cycle;
 pub mod draft;
 mod fields;
 mod fill;
-pub mod gaps;
 pub mod git_commit;
 pub mod git_tree;
 pub mod local_history;
 pub mod model;
 pub mod ref_markers;
 pub mod refs;
+pub mod removal;
 mod skip;
 pub mod state;
 mod text;
 pub mod trie;
 
-use crate::base::id::Oid;
+use self::model::Record;
+use crate::base::id::{FileId, Oid};
 use crate::storage::git::objects::{ObjectError, ObjectStore};
 
 /// Why records could not be read or written.
@@ -88,6 +89,18 @@ impl<'a> RecordStore<'a> {
     #[must_use]
     pub fn new(objs: &'a dyn ObjectStore, cache: &'a cache::TrieCache) -> Self {
         Self { objs, cache }
+    }
+
+    /// Visits each record that differs between two tries of records, in its old and its new form.
+    ///
+    /// # Errors
+    /// Fails if a trie cannot be read or `visit` fails.
+    pub fn visit_changed(
+        self,
+        [old, new]: [Oid; 2],
+        mut visit: impl FnMut(FileId, Option<&Record>, Option<&Record>) -> RecordResult<()>,
+    ) -> RecordResult<()> {
+        trie::visit_differing(self, &[old, new], &mut |id, row| visit(id, row[0], row[1]))
     }
 }
 

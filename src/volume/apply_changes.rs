@@ -3,7 +3,9 @@
 use super::chain::{self, CommitContext, CommitRequest};
 use super::view::View;
 use super::worker::VolumeWorker;
+use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, WorkerRequest};
+use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::model::merge::view::TOKEN_TRAILER;
@@ -49,10 +51,18 @@ impl Volume {
         + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         self.lock().end_waits_for_client(&VolumePath::default());
-        let done = self.run_on_worker(move |w| w.apply_changes(make))?;
+        let done = self.run_on_worker(move |w| {
+            w.commit(false)?;
+            w.commit_changes(None, &MemoryStore::over(w.volume.view().stage), make)
+        })?;
         // The caller is likely to read the mount next, and must see the changes.
         self.wait_for_invalidations();
         done
+    }
+
+    /// Waits until every file closed so far is committed.
+    pub(crate) fn commit_now(&self) -> VolumeResult<()> {
+        self.run_on_worker(|w| w.commit(false))?
     }
 
     /// Writes objects held only in the journal to a pack, so git commands run in the repository
@@ -62,11 +72,6 @@ impl Volume {
     /// Fails on an object store error.
     pub fn flush_held(&self) -> VolumeResult<()> {
         self.run_on_worker(|w| w.flush_held())?
-    }
-
-    /// Waits until every file closed so far is committed.
-    pub(crate) fn commit_now(&self) -> VolumeResult<()> {
-        self.run_on_worker(|w| w.commit(false))?
     }
 
     /// Repacks the repository into a single, well compressed pack. Returns the sizes before and
@@ -127,30 +132,14 @@ impl Volume {
         &self,
         work: impl FnOnce(&mut VolumeWorker<'_>) + Send + 'static,
     ) {
-        if self
-            .work
-            .try_send(WorkerRequest::Run(Box::new(work)))
-            .is_err()
-        {
+        let job = WorkerRequest::Run(Box::new(work));
+        if self.work.try_send(job).is_err() {
             tracing::debug!("dropping an optional job: the worker is busy or has stopped");
         }
     }
 }
 
 impl VolumeWorker<'_> {
-    pub(super) fn apply_changes<T, E>(
-        &mut self,
-        make: impl FnOnce(
-            &View,
-            &MemoryStore,
-            &mut dyn FnMut() -> FileId,
-        ) -> Result<ChangeRequest<T>, E>,
-    ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
-        self.commit(false)?;
-        let stage = MemoryStore::over(self.volume.view().stage);
-        self.commit_changes(None, &stage, make)
-    }
-
     /// Commits the changes that `make` computes. `stage` must lie over the stage of the view.
     pub(super) fn commit_changes<T, E>(
         &mut self,
@@ -171,16 +160,16 @@ impl VolumeWorker<'_> {
         if made.changes.is_empty() {
             return Ok(Ok((made.output, None)));
         }
-        let mut author = v.author().clone();
+        let mut author = v.store.author.clone();
         if let Some(name) = token_name {
             made.message = format!("{}\n\n{TOKEN_TRAILER}{name}\n", made.message);
             author.name = name;
         }
         let context = CommitContext {
             author: &author,
-            ..v.commit_context()
+            ..v.store.commit_context()
         };
-        let (stamp, births) = self.next_stamp();
+        let (stamp, births) = v.lock().counters.take_stamp(&base.heads, clock::now_ms());
         let request = CommitRequest {
             stamp,
             births,
@@ -189,9 +178,9 @@ impl VolumeWorker<'_> {
         };
         let prepared = chain::prepare_commit(&context, &base, stage, &request)?;
         let content = prepared.content;
-        self.install_commit(&base, stage, prepared)?;
+        self.install(&base, stage, prepared)?;
         // A volume can get all of its commits this way.
-        v.trim_journal(&v.view());
+        self.trim_journal(&v.view());
         self.repack_if_needed();
         Ok(Ok((made.output, content)))
     }

@@ -143,19 +143,10 @@ fn check_rule_file(
 /// A git object cannot be read.
 pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option<&'static str>> {
     let view = volume.view();
-    let (mut id, mut mode) = (view.tree, git_tree::TREE);
-    for name in path.split(|b| *b == b'/') {
-        if mode != git_tree::TREE {
-            return Ok(None);
-        }
-        let Some(entry) = git_tree::find(&*view.stage, &id, name)? else {
-            return Ok(None);
-        };
-        (id, mode) = (entry.id, entry.mode);
-    }
-    if !matches!(mode, git_tree::FILE | git_tree::EXECUTABLE) {
+    let found = git_tree::find_path(&*view.stage, view.tree, path.split(|b| *b == b'/'))?;
+    let Some((git_tree::FILE | git_tree::EXECUTABLE, id)) = found else {
         return Ok(None);
-    }
+    };
     let bytes = view.stage.get(&id, ObjectKind::Blob)?;
     if text_file::is_utf16(&bytes) {
         return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));

@@ -39,6 +39,9 @@ pub(crate) const OVERLAY_KEPT: Duration = Duration::from_secs(5);
 /// Number of blobs of up to `LARGE_BYTES` cached in memory: at most 32 MiB in total.
 const MEMORY_MAX: usize = 32;
 
+/// How much of a large file is read at a time.
+const READ_BYTES: u32 = 1 << 20;
+
 /// The blob caches and the registry of overlay files. See the module documentation.
 #[derive(Debug)]
 pub struct BlobCache {
@@ -136,6 +139,21 @@ impl Volume {
                 Ok(copy_range(&bytes, at, len))
             }
         }
+    }
+
+    /// Returns the git id that the content of a large file would have as a small file.
+    ///
+    /// # Errors
+    /// Fails if this node does not have all of the content.
+    pub fn hash_as_blob(&self, head: &Oid) -> VolumeResult<Oid> {
+        let len = self.manifest_head(head)?.len;
+        let mut hasher = gix::hash::hasher(gix::hash::Kind::Sha1);
+        hasher.update(&gix::objs::encode::loose_header(ObjectKind::Blob, len));
+        for at in (0..len).step_by(READ_BYTES as usize) {
+            hasher.update(&self.read_large(head, at, READ_BYTES)?);
+        }
+        // As in `id_of`, a detected collision attack gives the null id.
+        Ok((hasher.try_finalize()).unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
     }
 
     fn lock_cache_files(&self) -> MutexGuard<'_, LruCache<Oid, (Arc<File>, u64)>> {

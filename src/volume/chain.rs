@@ -10,7 +10,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::derive;
-use super::dots::HeadAncestry;
 use super::error::VolumeError;
 use super::view::{HeadInfo, View};
 use super::{AuthorIdentity, VolumeResult};
@@ -31,6 +30,7 @@ use crate::storage::git::closure;
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::pack;
 use crate::storage::journal::{HeadRecord, JournalEntry};
+use crate::volume::ancestry::HeadAncestry;
 
 /// Durable storage for commits: the journal and the object store.
 pub trait CommitStorage: Send + Sync {
@@ -144,6 +144,28 @@ impl PreparedCommit {
             unrecorded: Vec::new(),
             keep_commit: None,
         }
+    }
+
+    /// Writes a content commit with the commit's tree on `parents`.
+    pub(super) fn write_content(
+        &mut self,
+        context: &CommitContext<'_>,
+        stage: &MemoryStore,
+        parents: Vec<Oid>,
+        message: &str,
+    ) -> VolumeResult<()> {
+        let new = merge_view::NewContentCommit {
+            tree: self.tree,
+            parents,
+            dot: self.stamp.dot(),
+            name: &context.author.name,
+            email: &context.author.email(),
+            seconds: context.author_seconds(self.stamp),
+            message,
+            placed: Vec::new(),
+        };
+        self.content = Some(merge_view::write_content_commit(stage, new)?);
+        Ok(())
     }
 }
 
@@ -281,7 +303,7 @@ fn content_commit(
         // Only records changed, so reuse the content commit.
         return Ok(only.content);
     }
-    let parents: BTreeSet<Oid> = base.heads.iter().filter_map(|h| h.content).collect();
+    let parents: BTreeSet<Oid> = base.contents().collect();
     let new = merge_view::NewContentCommit {
         tree,
         parents: parents.into_iter().collect(),

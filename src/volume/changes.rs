@@ -75,7 +75,7 @@ impl Volume {
             }
         }
         let seen = join_seen(vectors.iter().map(Vec::as_slice));
-        let mut stack: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let mut stack = view.head_ids();
         let mut visited: HashSet<Oid> = known.iter().copied().collect();
         let mut found = BTreeMap::new();
         while let Some(id) = stack.pop() {
@@ -115,10 +115,8 @@ impl Volume {
     /// # Errors
     /// Fails if an object is missing.
     pub fn view_of(&self, heads: &[Oid]) -> VolumeResult<View> {
-        let src = self.source_of(&*self.repo);
-        let heads = heads.iter().map(|id| derive::read_head(src, *id));
-        let heads = heads.collect::<VolumeResult<_>>()?;
-        derive::derive_view(self.repo.clone(), &self.cache, heads)
+        let heads = derive::read_heads(self.store.source_of(&*self.repo), heads)?;
+        derive::derive_view(self.repo.clone(), self.cache(), heads)
     }
 
     /// Describes the latest commit that changed anything in a view. `None` for an empty view.
@@ -191,7 +189,7 @@ impl Volume {
             failure: None,
         });
         let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
-        let src = self.source_of(&both);
+        let src = self.store.source_of(&both);
         let accepts = |dir| scope.borrow_mut().accepts(dir);
         let names = diff::diff(src, &old.state, &new.state, &accepts)?.names;
         let mut scope = scope.into_inner();

@@ -12,6 +12,7 @@ use super::inode::ROOT_INO;
 use super::inode_table::InodeTable;
 use super::threshold::ThresholdResolver;
 use super::view::View;
+use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, commit};
 use crate::base::clock;
 use crate::base::id::FileId;
@@ -20,6 +21,8 @@ use crate::storage::git::objects::MemoryStore;
 
 /// The longest wait of a reader for the commit of earlier writes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
 
 fn is_settled(table: &InodeTable) -> bool {
     let is_due = |ino| (table.inodes.get(ino)).is_some_and(|i| commit::is_due(i, clock::now_ms()));
@@ -56,6 +59,31 @@ impl Volume {
             let _reported = wait.recv_timeout(SETTLE_TIMEOUT);
         }
         self.view()
+    }
+
+    /// Like [`Volume::flush_all`], but new files outside `path` go on waiting, and a save that
+    /// is running at this instant can finish first.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error.
+    pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
+        let mut table = self.lock();
+        // Files that are created from here on are no part of this flush.
+        let wanted = table.waiting_below(path);
+        while (wanted.iter()).any(|ino| table.is_running_save(*ino, clock::now_ms())) {
+            drop(table);
+            std::thread::sleep(RUNNING_SAVE_POLL);
+            table = self.lock();
+        }
+        for ino in wanted {
+            table.waiting.end(ino);
+        }
+        table.waiting.last_flush_ms = clock::now_ms();
+        drop(table);
+        self.run_on_worker(|worker| {
+            worker.commit_open_files()?;
+            worker.flush_held()
+        })?
     }
 
     /// Returns the size above which a file at `path` is stored in chunks.

@@ -18,7 +18,7 @@ use super::inode::{InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
 use super::large::KindAndThreshold;
 use super::threshold::ThresholdResolver;
-use super::view::{HeadInfo, View};
+use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
@@ -33,7 +33,6 @@ use crate::model::record::model::{FileKind, Record};
 use crate::model::record::state::RecordState;
 use crate::storage::chunk::ChunkedFile;
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
-use crate::storage::journal::HeadRecord;
 
 /// Delay in milliseconds after which a dirty file is committed even if still open.
 const OPEN_COMMIT_MS: u64 = 1_000;
@@ -80,7 +79,8 @@ pub(super) struct CommitBatch {
     pub(super) held_entries: BTreeSet<u64>,
     pub(super) changes: Vec<RecordChange>,
     pub(super) written: Vec<WrittenFile>,
-    /// A remote version took over the name of a file during a local write.
+    /// A remote version took over the name of a file during a local write, so the whole view
+    /// must be compared with the table after the batch.
     pub(super) detached: bool,
 }
 
@@ -291,10 +291,7 @@ fn name_of(f: &Field) -> FieldName<'_> {
 /// The result of a written batch.
 #[derive(Debug)]
 pub(super) struct BatchResult {
-    pub(super) view: View,
-    pub(super) head: HeadInfo,
-    pub(super) pack: Option<Vec<u8>>,
-    pub(super) record: HeadRecord,
+    pub(super) durable: DurableCommit,
     /// Some file has several versions, so the conflict copies may have changed.
     pub(super) contested: bool,
     /// Names where the new state differs from the outcome expected by the changes.
@@ -347,14 +344,19 @@ pub(super) fn write_batch(
             (*kind, *blob) = *b;
         }
     }
+    let sight = IntentContext {
+        src,
+        state: &base.state,
+    };
     for w in &batch.written {
         let none = || (w.kind, super::inode_table::null_oid());
         let (kind, blob) = blobs.get(&w.ino).copied().unwrap_or_else(none);
         match &w.base {
             WriteBase::Nothing => {}
-            WriteBase::Shown(s) => {
-                changes.extend(changes_for_write(src, &base.state, s, (kind, blob), w)?);
-            }
+            WriteBase::Shown(s) => changes.extend(match w.splits_off {
+                true => intent::write_as_new_file(sight, s, (kind, blob), w.spare_id)?,
+                false => intent::write_over(sight, (w.id, s), (kind, blob), w.spare_id)?,
+            }),
             WriteBase::Dots(base) => changes.push(RecordChange::Write {
                 id: w.id,
                 base: base.clone(),
@@ -404,66 +406,12 @@ pub(super) fn write_batch(
     let new_state = prepared.state;
     pin(&blobs)?;
     let durable = chain::make_durable(context, base, &stage, prepared, coverage)?;
-    let DurableCommit {
-        view,
-        head,
-        pack,
-        record,
-    } = durable;
     Ok(BatchResult {
-        view,
-        head,
-        pack,
-        record,
+        durable,
         contested,
         diverged_names: find_diverged_names(src, (&base.state, &new_state), &changes)?,
         blobs,
     })
-}
-
-/// Returns the changes for a write on top of the entry that the writer saw.
-///
-/// If the view still shows the entry, the write replaces the entry, and competing versions remain
-/// as conflict copies. If a remote version arrived meanwhile, the write replaces only the versions
-/// seen and is merged with the rest.
-fn changes_for_write(
-    src: RecordStore<'_>,
-    state: &RecordState,
-    s: &VisibleEntry,
-    (kind, blob): (FileKind, Oid),
-    w: &WrittenFile,
-) -> VolumeResult<Vec<RecordChange>> {
-    let sight = IntentContext { src, state };
-    if w.splits_off {
-        return Ok(intent::write_as_new_file(
-            sight,
-            s,
-            (kind, blob),
-            w.spare_id,
-        )?);
-    }
-    let now = visible::lookup(src, state, &s.parents, &s.name)?;
-    // Use the current entry: a commit in progress at the time of the write may have changed the
-    // blob.
-    if let Some(now) = now.filter(|n| n.versions == s.versions) {
-        return Ok(intent::write_always(sight, &now, (kind, blob), w.spare_id)?);
-    }
-    let dots = |id| s.versions.iter().filter(move |v| v.id == id);
-    let mut out = vec![RecordChange::Write {
-        id: w.id,
-        base: dots(w.id).map(|v| v.content).collect(),
-        kind,
-        blob,
-    }];
-    let others: BTreeSet<FileId> = s.versions.iter().map(|v| v.id).collect();
-    for id in others.into_iter().filter(|id| *id != w.id) {
-        out.push(RecordChange::Drop {
-            id,
-            content: dots(id).map(|v| v.content).collect(),
-            location: dots(id).map(|v| v.location).collect(),
-        });
-    }
-    Ok(out)
 }
 
 fn commit_message(batch: &CommitBatch) -> String {
@@ -517,8 +465,8 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
             table.stale.insert((*ino, name.clone()));
         }
     }
-    table.view = done.view.clone();
-    table.last_committed = Some(done.record.clone());
+    table.view = done.durable.view.clone();
+    table.last_committed = Some(done.durable.record.clone());
     // The view now contains the committed names, so the table need not override the view.
     let committed: Vec<u64> = table
         .overrides
@@ -566,12 +514,5 @@ fn mark_name_committed(table: &mut InodeTable, n: u64, dir: InodeNumber, name: &
     }
     if let Some(ino) = idle {
         table.drop_if_idle(ino);
-    }
-}
-
-impl CommitBatch {
-    /// Returns whether the whole view must be compared with the table after the batch.
-    pub(super) fn detached(&self) -> bool {
-        self.detached
     }
 }

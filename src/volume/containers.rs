@@ -150,7 +150,7 @@ impl Volume {
     }
 
     fn container_path(&self, sha256: &Sha256) -> PathBuf {
-        let dir = self.dir.join("chunks/containers");
+        let dir = self.dir().join("chunks/containers");
         dir.join(format!("{sha256}.data"))
     }
 

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use super::VolumeResult;
 use super::view::{HeadInfo, View};
-use super::{VolumeResult, dots};
 use crate::base::id::Oid;
 use crate::model::merge::{join, project, view as merge_view};
 use crate::model::record::RecordStore;
@@ -16,6 +16,7 @@ use crate::model::record::commit::has_seen;
 use crate::model::record::git_commit;
 use crate::model::record::state::RecordState;
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
+use crate::volume::ancestry;
 
 /// Returns the view of an empty frontier.
 fn empty(src: RecordStore<'_>, stage: Arc<MemoryStore>) -> VolumeResult<View> {
@@ -45,6 +46,11 @@ pub fn read_head(src: RecordStore<'_>, id: Oid) -> VolumeResult<HeadInfo> {
         unrecorded: Arc::new(c.head.unrecorded),
         state: c.state,
     })
+}
+
+/// Like [`read_head`], for several heads.
+pub(super) fn read_heads(src: RecordStore<'_>, ids: &[Oid]) -> VolumeResult<Vec<HeadInfo>> {
+    ids.iter().map(|id| read_head(src, *id)).collect()
 }
 
 /// Returns the frontier: the heads that are not ancestors of any head in the list, sorted by id.
@@ -131,7 +137,7 @@ pub(super) fn derive_view_within(
             stage,
         });
     }
-    let found = dots::HeadAncestry::new(objects, &[&heads, history].concat());
+    let found = ancestry::HeadAncestry::new(objects, &[&heads, history].concat());
     let joined: Vec<join::MergeHead> = heads
         .iter()
         .map(|h| join::MergeHead {

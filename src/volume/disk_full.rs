@@ -67,7 +67,7 @@ pub(super) fn recover_in_memory(
     let storage = FullDiskStorage(volume);
     let context = CommitContext {
         disk: &storage,
-        ..volume.commit_context()
+        ..volume.store.commit_context()
     };
     let heads = recover::known_heads(&context, &previous_run.replay_input())?;
     let base = derive::derive_view(context.objects.clone(), context.cache, heads)?;
@@ -142,8 +142,12 @@ impl VolumeWorker<'_> {
         // The objects created in memory must be durable before the head record.
         volume.repo().flush_held()?;
         let keep = recover::recovery_store_fn(volume);
-        let (done, counters) =
-            recover::replay_previous_run(volume, &volume.commit_context(), previous_run, &keep)?;
+        let (done, counters) = recover::replay_previous_run(
+            volume,
+            &volume.store.commit_context(),
+            previous_run,
+            &keep,
+        )?;
         let base = volume.view();
         let mut stale = Vec::new();
         {

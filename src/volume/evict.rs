@@ -10,11 +10,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, RwLockReadGuard};
 
-use super::large::read_manifest_node;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::storage::chunk::manifest::ManifestCursor;
 use crate::storage::chunk::store::ChunkError;
 use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
 
@@ -134,13 +132,8 @@ impl Volume {
         head: &Oid,
         f: &mut dyn FnMut(ChunkRef),
     ) -> VolumeResult<()> {
-        let k = self.open_large(head)?;
-        let mut cursor = ManifestCursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| read_manifest_node(&**self.repo(), id, kind);
-        while let Some(p) = cursor.next(&mut get)? {
-            f(p.chunk);
-        }
-        Ok(())
+        let head = self.manifest_head(head)?;
+        (self.chunks_from(&head, 0)).try_for_each(|p| p.map(|p| f(p.chunk)))
     }
 
     /// Evicts a file. Returns false if a program has the file open.

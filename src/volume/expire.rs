@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use super::error::VolumeError;
 use super::evict::{BATCH_CHUNKS_MAX, EvictionCandidate, KnownFilesFn};
 use super::large::manifest_heads;
+use super::versions::visit_large_contents;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::clock;
@@ -119,9 +120,11 @@ impl Volume {
             _ => return false,
         };
         let mut is_back = false;
-        let compared = self.visit_changed_records(Some(&then), &self.view(), &mut |_, row| {
-            is_back |= manifest_heads(row.last().copied().flatten()).contains(head);
-        });
+        let compared =
+            self.store
+                .visit_changed_records(Some(&then), &self.view(), |_, _, record| {
+                    is_back |= manifest_heads(record).contains(head);
+                });
         compared.is_ok() && !is_back
     }
 
@@ -130,7 +133,7 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::Purged`] or [`VolumeError::Expired`], or on a store error.
     pub fn check_readable(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
-        self.check_not_purged(kind, blob)?;
+        self.remover.check_not_purged(kind, blob)?;
         match kind == FileKind::Large
             && self.has_expired(&blob)
             && !self.missing_chunks(&blob, 1)?.is_empty()
@@ -236,7 +239,7 @@ impl Volume {
                 return Ok(Vec::new());
             }
             let (mut needed, mut named) = (v.contents_in_use(), HashSet::new());
-            v.visit_large_contents(Some(&order.view), &view, &mut |_, (sha256, head), _| {
+            visit_large_contents(v, Some(&order.view), &view, &mut |_, (sha256, head), _| {
                 named.insert(sha256);
                 needed.extend(head);
             })?;

@@ -25,13 +25,14 @@ pub use self::filter::CloneFilter;
 pub(super) use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;
+use super::store::VolumeStore;
 use super::view::{HeadInfo, View};
-use super::{Volume, VolumeResult, chain};
+use super::{VolumeResult, chain};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::git_commit;
+use crate::model::record::removal::HistoryRemovals;
 use crate::storage::chunk::Sha256;
 use crate::storage::chunk::pointer::parse_pointer;
 use crate::storage::git::objects::{
@@ -50,9 +51,11 @@ const STAGED_BYTES_MAX: usize = 32 << 20;
 /// The lengths that a git-lfs pointer can have.
 const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 
-/// The export's caches, which fill on first use. No thread holds two of these locks.
-#[derive(Debug, Default)]
-pub(super) struct ExportState {
+/// The export of one volume. Its caches fill on first use. No thread holds two of these locks.
+#[derive(Debug)]
+pub struct HistoryExport {
+    store: Arc<VolumeStore>,
+    repo: Arc<BareRepo>,
     exporter: Mutex<Option<CommitExporter>>,
     /// The last commit that needed no refresh. Checking a legacy commit reads its whole tree.
     last_fresh: Mutex<Option<Oid>>,
@@ -62,54 +65,69 @@ pub(super) struct ExportState {
     recorded: Mutex<ReachableObjects>,
 }
 
-impl Volume {
-    /// Returns the commit that git clients see for a content commit in the repository.
-    ///
-    /// # Errors
-    /// Fails if the store cannot read the history or write the new objects.
-    pub fn exported(&self, content: Oid) -> VolumeResult<Oid> {
-        self.exported_in(&self.view().heads, content)
+impl HistoryExport {
+    pub(super) fn new(store: Arc<VolumeStore>) -> Self {
+        Self {
+            repo: store.repo.clone(),
+            store,
+            exporter: Mutex::default(),
+            last_fresh: Mutex::default(),
+            visible: Mutex::default(),
+            recorded: Mutex::default(),
+        }
     }
 
-    /// Like [`Self::exported`], for a commit in the history of `heads`.
-    pub(super) fn exported_in(&self, heads: &[HeadInfo], content: Oid) -> VolumeResult<Oid> {
+    /// Returns the commit that git clients see for a content commit in the repository.
+    pub(super) fn commit(&self, content: Oid) -> VolumeResult<Oid> {
+        self.commit_in(&self.store.view().heads, content)
+    }
+
+    /// Like [`Self::commit`], for a commit in the history of `heads`.
+    pub(super) fn commit_in(&self, heads: &[HeadInfo], content: Oid) -> VolumeResult<Oid> {
         self.with_exporter(|exporter| Ok(self.export_history(exporter, heads, content)?.id))
     }
 
+    /// Returns the commits that git clients see for the heads of a view.
+    pub(super) fn head_commits(&self, view: &View) -> VolumeResult<Vec<Oid>> {
+        (view.contents())
+            .map(|id| self.commit_in(&view.heads, id))
+            .collect()
+    }
+
     /// Returns the exported form of a commit, if the export has reached the commit.
-    pub(super) fn known_export(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
+    pub(super) fn known(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
         self.with_exporter(|exporter| Ok(exporter.index.get(&content).map(|it| (it.id, it.status))))
     }
 
     /// Runs `remove`, which deletes objects, while no export runs, and forgets what was deleted.
-    pub(super) fn remove_with_exports(
+    pub(super) fn while_pruning(
         &self,
         remove: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<()> {
-        let mut slot = lock(&self.export.exporter);
+        let mut slot = lock(&self.exporter);
         *slot = None;
         let removed = remove();
-        ExportIndex::compact(&self.dir.join(INDEX_FILE), &*self.repo);
+        ExportIndex::compact(self.store.dir.join(INDEX_FILE), &*self.repo);
         drop(slot);
-        *lock(&self.export.visible) = ReachableObjects::default();
-        *lock(&self.export.recorded) = ReachableObjects::default();
+        *lock(&self.visible) = ReachableObjects::default();
+        *lock(&self.recorded) = ReachableObjects::default();
         removed
     }
 
     /// Exports the history of all heads. Request threads call this first, so that a long backlog
     /// does not hold up the volume's thread.
-    pub(super) fn export_heads(&self) -> VolumeResult<()> {
-        for content in self.view().heads.iter().filter_map(|head| head.content) {
+    pub(super) fn catch_up(&self) -> VolumeResult<()> {
+        for content in self.store.view().contents() {
             // A commit that waits for disk space exists in memory only.
             if self.repo.has(&content)? {
-                self.exported(content)?;
+                self.commit(content)?;
             }
         }
         Ok(())
     }
 
     /// Returns the latest content commit that exports as `exported`, or else `exported` itself.
-    /// The answer is complete after [`Self::export_heads`].
+    /// The answer is complete after [`Self::catch_up`].
     pub(super) fn content_behind(&self, exported: Oid) -> VolumeResult<Oid> {
         self.with_exporter(|exporter| {
             Ok(exporter.index.content_behind(&exported).unwrap_or(exported))
@@ -122,7 +140,7 @@ impl Volume {
     /// # Errors
     /// Fails if the repository cannot be read.
     pub fn tree_as_in_folder(&self, stage: &MemoryStore, tree: Oid) -> VolumeResult<Oid> {
-        let view = self.view();
+        let view = self.store.view();
         stage.absorb(&view.stage);
         self.import_tree(stage, &view, tree)
     }
@@ -135,10 +153,10 @@ impl Volume {
         base: &View,
         pushed: Oid,
     ) -> VolumeResult<Oid> {
-        let heads = self.view().heads;
+        let heads = self.store.view().heads;
         let exported = match base.commit {
             None => base.tree,
-            Some(id) if self.repo.has(&id)? => git_commit::read(stage, &self.exported(id)?)?.tree,
+            Some(id) if self.repo.has(&id)? => git_commit::read(stage, &self.commit(id)?)?.tree,
             Some(merge) => self.with_exporter(|exporter| {
                 let from = self.export_source(stage, &heads);
                 let input = exporter.read(from, merge)?;
@@ -160,21 +178,18 @@ impl Volume {
     ) -> VolumeResult<Option<String>> {
         // During a rolling upgrade, this node's earlier release served content commits as they
         // are. Clones that have such a commit must still fast-forward.
-        if let Some(served) = self.repo.get_ref(&self.ref_table(view)?.default)
-            && self
-                .with_exporter(|exporter| Ok(exporter.index.get(&served)))?
-                .is_some_and(|exported| exported.id != served)
-            && self.graph(&*self.repo).contains(content, &[served])?
+        if let Some(served) = self.repo.get_ref(&self.store.ref_table(view)?.default)
+            && self.known(served)?.is_some_and(|it| it.0 != served)
+            && self.store.graph(&*self.repo).contains(content, &[served])?
         {
             return Ok(Some(format!("{REFRESH_MESSAGE}{KEEPS_TRAILER}{served}\n")));
         }
-        Ok(self
-            .needs_refresh(view, content)?
-            .then(|| REFRESH_MESSAGE.to_owned()))
+        let is_needed = self.needs_refresh(view, content)?;
+        Ok(is_needed.then(|| REFRESH_MESSAGE.to_owned()))
     }
 
     fn needs_refresh(&self, view: &View, content: Oid) -> VolumeResult<bool> {
-        let clean = || lock(&self.export.last_fresh);
+        let clean = || lock(&self.last_fresh);
         if *clean() == Some(content) {
             return Ok(false);
         }
@@ -184,11 +199,8 @@ impl Volume {
                 return Ok(status == ExportStatus::Withholding);
             }
             let scratch = MemoryStore::over(view.stage.clone());
-            Ok(exporter.refresh_changes(
-                self.export_source(&scratch, &view.heads),
-                content,
-                view.state,
-            )?)
+            let from = self.export_source(&scratch, &view.heads);
+            Ok(exporter.refresh_changes(from, content, view.state)?)
         })?;
         *clean() = (!is_needed).then_some(content);
         Ok(is_needed)
@@ -200,7 +212,7 @@ impl Volume {
         heads: &'a [HeadInfo],
     ) -> ExportSource<'a> {
         ExportSource {
-            src: self.source_of(objects),
+            src: self.store.source_of(objects),
             repo: &self.repo,
             heads,
         }
@@ -210,11 +222,10 @@ impl Volume {
         &self,
         work: impl FnOnce(&mut CommitExporter) -> VolumeResult<T>,
     ) -> VolumeResult<T> {
-        let mut slot = lock(&self.export.exporter);
-        let load =
-            || CommitExporter::new(ExportIndex::load(self.dir.join(INDEX_FILE), &*self.repo));
+        let mut slot = lock(&self.exporter);
+        let load = || ExportIndex::load(self.store.dir.join(INDEX_FILE), &*self.repo);
         // After a failure the index may name objects that were never written, so it is dropped.
-        let mut exporter = slot.take().unwrap_or_else(load);
+        let mut exporter = slot.take().unwrap_or_else(|| CommitExporter::new(load()));
         let result = work(&mut exporter)?;
         *slot = Some(exporter);
         Ok(result)
@@ -229,8 +240,9 @@ impl Volume {
     ) -> VolumeResult<ExportedCommit> {
         let mut stack = vec![tip];
         if exporter.index.get(&tip).is_none() {
-            let gaps = HistoryGaps::read(&*self.repo, heads.iter().map(|head| head.state.refs))?;
-            for seed in gaps.cuts.iter().flat_map(|it| &it.1.exports) {
+            let removals =
+                HistoryRemovals::read(&*self.repo, heads.iter().map(|head| head.state.refs))?;
+            for seed in removals.cuts.iter().flat_map(|it| &it.1.exports) {
                 exporter.index.seed(seed, &*self.repo);
             }
         }
@@ -239,9 +251,8 @@ impl Volume {
                 return Ok(exported);
             }
             // Clones never get a commit with purged content, but its successors depend on it.
-            let batch = Arc::new(MemoryStore::over(Arc::new(RedactedStore(
-                self.repo.clone(),
-            ))));
+            let redacted = Arc::new(RedactedStore(self.repo.clone()));
+            let batch = Arc::new(MemoryStore::over(redacted));
             let (mut objects, mut bytes) = (HashMap::new(), 0);
             while bytes < STAGED_BYTES_MAX
                 && let Some(id) = stack.pop()
@@ -252,11 +263,8 @@ impl Volume {
                 let stage = MemoryStore::over(batch.clone());
                 let from = self.export_source(&stage, heads);
                 let input = exporter.read(from, id)?;
-                if input
-                    .predecessors
-                    .iter()
-                    .any(|p| exporter.index.get(p).is_none())
-                {
+                let is_missing = |id| exporter.index.get(id).is_none();
+                if input.predecessors.iter().any(is_missing) {
                     stack.push(id);
                     stack.extend(input.predecessors);
                     continue;
@@ -270,7 +278,7 @@ impl Volume {
                 }
             }
             if !objects.is_empty() {
-                chain::flush(self, objects.into_iter().collect())?;
+                chain::flush(&*self.store, objects.into_iter().collect())?;
             }
             exporter.index.save();
         }

@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::error::{ContentUnavailable, VolumeError};
 use super::inode::InodeContent;
-use super::large::{STEP_BYTES, read_manifest_node};
+use super::large::STEP_BYTES;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::interrupt;
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::storage::chunk::manifest::ManifestCursor;
 
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
@@ -25,26 +24,22 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive.
     pub fn fetch_range(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
-        self.fetch(*head, range)
-    }
-
-    fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
         let Some(fetcher) = self.large.fetcher.get() else {
             return Err(ContentUnavailable("the volume has no content fetcher".to_owned()).into());
         };
         // The kernel retries a failed read-ahead. Fail fast instead of waiting twice.
-        let asked = (head, range.start);
+        let asked = (*head, range.start);
         if let Some((at, why)) = lock(&self.large.failed).get(&asked)
             && at.elapsed() < FAILURE_TTL
         {
             return Err(why.clone().into());
         }
-        let has_expired = self.has_expired(&head);
+        let has_expired = self.has_expired(head);
         let timeout = match has_expired {
             true => timeouts::EXPIRED_READ,
             false => timeouts::READ,
         };
-        let came = fetcher.fetch(head, range, timeout);
+        let came = fetcher.fetch(*head, range, timeout);
         if came.is_err() && interrupt::is_requested() {
             return Err(VolumeError::Interrupted);
         }
@@ -79,7 +74,7 @@ impl Volume {
                 )
                 .into());
             }
-            self.fetch(head, range)?;
+            self.fetch_range(&head, range)?;
         }
     }
 
@@ -96,12 +91,11 @@ impl Volume {
         if self.with_container(&k, |_| ())?.is_some() {
             return Ok(());
         }
-        let mut cursor = ManifestCursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
-        while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
+        for p in self.chunks_from(&k.head, 0) {
+            let p = p?;
             if !chunks.has(&p.chunk.id) {
                 let step = p.at..k.head.len.min(p.at.saturating_add(STEP_BYTES));
-                self.fetch(*head, step)?;
+                self.fetch_range(head, step)?;
             }
         }
         Ok(())

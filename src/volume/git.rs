@@ -1,75 +1,163 @@
-//! Commits that git requests cause, which contain nothing from the journal.
+//! The requests of git clients that need the volume's thread.
 //!
-//! Runs on the volume's thread. [`super::push`] decides pushes; [`super::publish`] serves fetches.
+//! [`super::push`] decides pushes, and [`super::publish`] serves fetches. Each request here does its
+//! slow part on the caller's thread, and then hands the rest to the worker.
 
-use super::VolumeResult;
-use super::chain::{self, DurableCommit, JournalCoverage, PreparedCommit};
-use super::view::View;
-use super::worker::VolumeWorker;
-use crate::base::clock;
-use crate::base::stamp::Stamp;
+use super::error::VolumeError;
+use super::push::ReceiverSession;
+use super::worker::{VolumeWorker, reply_to};
+use super::writer::CommitWriter;
+use super::{
+    ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult,
+    WorkerRequest,
+};
+use crate::base::id::Oid;
+use crate::base::metrics::{OperationLabel, OperationTimer};
+use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::model::record::change::RecordChange;
 use crate::model::record::model::FileKind;
-use crate::storage::git::objects::MemoryStore;
+use crate::storage::chunk::Sha256;
+use crate::storage::git::objects::{MemoryStore, ObjectStore};
 
-impl VolumeWorker<'_> {
-    pub(super) fn next_stamp(&self) -> (Stamp, u64) {
-        let mut table = self.volume.lock();
-        let stamp = table.counters.peek_stamp(clock::now_ms());
-        table.counters.consume_stamp(stamp);
-        (stamp, table.counters.births)
+impl Volume {
+    /// Fixes the view as a commit for git clients and points the default branch at it.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
+        self.export.catch_up()?;
+        self.run_on_worker(|worker| worker.publish_main())?
     }
 
-    /// Makes a commit on `base` the new head and notifies the node. `base` must contain the view.
-    /// The commit covers no new journal entries.
-    pub(super) fn install_commit(
-        &mut self,
-        base: &View,
-        stage: &MemoryStore,
-        prepared: PreparedCommit,
-    ) -> VolumeResult<()> {
-        self.volume.require_commits()?;
-        let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
-        let durable = chain::make_durable(
-            &self.volume.commit_context(),
-            base,
-            stage,
-            prepared,
-            coverage,
-        )?;
-        let DurableCommit {
-            view,
-            head,
-            pack,
-            record,
-        } = durable;
-        let mut stale = Vec::new();
-        {
-            let mut table = self.volume.lock();
-            table.last_committed = Some(record);
-            let before = std::mem::replace(&mut table.view, view.clone());
-            if view.state != before.state {
-                self.reconcile_all(&mut table, &before, &view, &mut stale)?;
-            }
-        }
-        self.volume
-            .listener
-            .committed(self.volume.name(), &head, pack);
-        if !stale.is_empty() {
-            self.volume.invalidate_mounts(None, stale);
+    /// Like [`Volume::publish_main`], but makes no commit. Returns whether git clients now get
+    /// exactly what a writing member would give them.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn publish_without_commit(&self) -> VolumeResult<bool> {
+        self.export.catch_up()?;
+        Ok(self.run_on_worker(|w| w.publish_without_commit())??.1)
+    }
+
+    /// Reveals the files whose `.gitignore` pattern was removed, as a fetch does.
+    pub(crate) fn release_unignored_files(&self) -> VolumeResult<()> {
+        if self.export.is_withholding()? {
+            self.publish_main()?;
         }
         Ok(())
     }
 
+    /// Returns those of `files` that the history names only outside the export. An upload that no
+    /// commit names yet is not among them.
+    ///
+    /// # Errors
+    /// Fails if the refs or the history cannot be read.
+    pub fn unexported_files(&self, files: Vec<Sha256>) -> VolumeResult<Vec<Sha256>> {
+        let (export, files) = (&self.export, self.export.invisible_files(files)?);
+        if files.is_empty() {
+            return Ok(files);
+        }
+        // The client may have its pointer from another node, ahead of this node's refs.
+        self.publish_main()?;
+        export.recorded_files(export.invisible_files(files)?)
+    }
+
+    /// Updates the ref files and returns what a pushing client is told about the default branch.
+    ///
+    /// # Errors
+    /// If the store or the journal fails.
+    pub fn advertise_for_push(&self) -> VolumeResult<PushAdvertisement> {
+        self.run_on_worker(|worker| worker.push_session().advertise())?
+    }
+
+    /// Notes that a client with write access is receiving a pack.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn note_fetch(&self, fetch: FetchReport) -> VolumeResult<()> {
+        self.run_on_worker(move |worker| worker.push_session().note_fetch(&fetch))?
+    }
+
+    /// Applies the ref updates of a git push. The pushed objects must be durable in the repository.
+    /// With `atomic`, a single rejected update rejects the whole push.
+    ///
+    /// # Errors
+    /// Fails on an object store error. A rejected ref is reported as a verdict, not as an error.
+    pub fn push(
+        &self,
+        updates: Vec<RequestedRefUpdate>,
+        atomic: bool,
+    ) -> VolumeResult<Vec<RefVerdict>> {
+        self.repo.refresh();
+        self.export.catch_up()?;
+        self.pushes.check_replicable(&updates)?;
+        let verdicts = self.call_worker(|reply| WorkerRequest::Run(Box::new(move |worker| {
+let _timer = OperationTimer::start(OperationLabel::Volume("push"));
+// The client need not wait for the follow-up commit.
+reply_to(&reply, worker.push_session().push(&updates, atomic));
+if let Err(error) = worker.promote_lfs_pointers() {
+tracing::warn!(volume = %worker.volume.name(), %error, "cannot convert pushed git-lfs pointers to large files");
+}
+})))?;
+        // The pusher may look at the folder as soon as git returns.
+        self.wait_for_invalidations();
+        Ok(verdicts)
+    }
+
+    /// Makes the folder show another branch. The previous default becomes an ordinary branch.
+    ///
+    /// # Errors
+    /// If the store or the journal fails. The inner error explains why the branch is unsuitable.
+    pub fn set_default_branch(&self, branch: &str) -> VolumeResult<RefVerdict> {
+        let branch = branch.to_owned();
+        let verdict = self.run_on_worker(move |worker| {
+            let verdict = worker.push_session().switch_default(&branch)?;
+            worker.promote_lfs_pointers().map(|()| verdict)
+        })?;
+        self.wait_for_invalidations();
+        verdict
+    }
+
+    /// Finds out where a commit of another repository stands.
+    ///
+    /// # Errors
+    /// Fails if the store does.
+    pub fn relation_to(&self, commit: Oid) -> VolumeResult<UpstreamRelation> {
+        if !self.pushes.load_history_of(commit)? {
+            return Ok(UpstreamRelation::Unknown);
+        }
+        self.run_on_worker(move |worker| worker.push_session().relation_to(commit))?
+    }
+
+    /// Returns whether the default branch has the commit `seen`, which a server's branch had before
+    /// it moved to `tip`, although `tip` lacks that commit.
+    ///
+    /// # Errors
+    /// Fails if the store does.
+    pub fn would_push_back(&self, seen: Oid, tip: Oid) -> VolumeResult<bool> {
+        Ok(seen != tip
+            && self.relation_to(seen)? == UpstreamRelation::Included
+            && self.repo.has(&tip)?
+            && !self.store.graph(&*self.repo).contains(tip, &[seen])?)
+    }
+}
+
+impl VolumeWorker<'_> {
+    pub(super) fn push_session(&mut self) -> ReceiverSession<'_> {
+        self.volume.pushes.session(self)
+    }
+
     /// Converts pushed git-lfs pointers into large files, in a follow-up commit, if the node has
     /// the content as a container. A large-file record tells peers that the content can be fetched.
-    pub(super) fn promote_lfs_pointers(&mut self) -> VolumeResult<()> {
-        let pushed = std::mem::take(&mut self.pushed);
+    fn promote_lfs_pointers(&mut self) -> VolumeResult<()> {
+        let pushed = self.volume.pushes.take_written_files();
         let v = self.volume;
         if pushed.is_empty() || !v.has_chunks() {
             return Ok(());
         }
-        let done = self.apply_changes(|_, stage, _| {
+        self.commit(false)?;
+        let stage = MemoryStore::over(v.view().stage);
+        let done = self.commit_changes(None, &stage, |_, stage, _| {
             let mut changes = Vec::new();
             for (id, dot, blob) in &pushed {
                 if let Some(head) = v.resolve_lfs_pointer(stage, blob)? {
@@ -81,7 +169,7 @@ impl VolumeWorker<'_> {
                     });
                 }
             }
-            Ok::<_, super::error::VolumeError>(super::ChangeRequest {
+            Ok::<_, VolumeError>(ChangeRequest {
                 changes,
                 message: "large files of a push\n".to_owned(),
                 output: (),

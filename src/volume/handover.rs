@@ -2,7 +2,7 @@
 //! connection, and so must know every inode number that the kernel holds.
 //!
 //! [`Volume::freeze`] commits everything, writes the table to a file and pauses the worker until
-//! [`FrozenVolume`] is dropped. The new process calls [`Volume::open_after_handover`]. Overlay
+//! [`FrozenVolume`] is dropped. The new process calls [`Volume::open`] with `TakeOver`. Overlay
 //! files in use stay in place, and passthrough writes during the handover are detected by timestamp
 //! as usual. If the new process dies midway, normal recovery from the journal still works.
 //!
@@ -32,7 +32,8 @@ use super::overlay_file::{OverlayFile, OverlayTimes};
 use super::preview_table::FilePreview;
 use super::recover::restore_objects;
 use super::worker::VolumeWorker;
-use super::{Volume, VolumeResult, derive};
+use super::writer::CommitWriter;
+use super::{Volume, VolumeResult};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::model::record::model::{FileKind, oid_bytes};
@@ -210,15 +211,10 @@ impl Volume {
     /// Restores the view and the inode table from the handover file.
     pub(super) fn take_over(&self, found: &RecoveredJournal) -> VolumeResult<()> {
         restore_objects(self, found)?;
-        let mut from = BufReader::new(File::open(self.dir.join(FILE))?);
+        let mut from = BufReader::new(File::open(self.dir().join(FILE))?);
         let head: InodeTableHeader = read_frame(&mut from)?;
-        let context = self.commit_context();
-        let mut heads = Vec::new();
-        for id in &head.heads {
-            let src = context.source(&*context.objects);
-            heads.push(derive::read_head(src, Oid::from(*id))?);
-        }
-        let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
+        let heads: Vec<Oid> = head.heads.iter().copied().map(Oid::from).collect();
+        let view = self.view_of(&heads)?;
         self.overlay_counter
             .store(head.next_overlay_number, Ordering::Relaxed);
         let mut inodes = Vec::new();
@@ -257,7 +253,7 @@ impl Volume {
 
     /// Deletes the handover file, if present.
     pub(super) fn remove_handover_file(&self) {
-        match fs::remove_file(self.dir.join(FILE)) {
+        match fs::remove_file(self.dir().join(FILE)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(error = %e, "cannot delete the old handover file");
             }
@@ -289,7 +285,7 @@ impl VolumeWorker<'_> {
         if let Some(why) = v.journal().poisoned() {
             return Err(JournalError::Poisoned(why).into());
         }
-        let mut to = BufWriter::new(File::create(v.dir.join(FILE))?);
+        let mut to = BufWriter::new(File::create(v.dir().join(FILE))?);
         let table = v.lock();
         let heads = table.view.heads.iter();
         let heads = heads.map(|h| <[u8; 20]>::try_from(h.id.as_slice()).unwrap_or([0; 20]));

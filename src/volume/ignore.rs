@@ -1,4 +1,5 @@
-//! Decides by the `.cellfsignore` files of the folder whether a new entry stays on this node.
+//! Decides by the `.cellfsignore` files of the folder whether a new entry stays on this node, and
+//! connects the [local tree](super::local) with the replicated one.
 //!
 //! The rules are read from the inode table, so an edit applies before its commit. Without any such
 //! file, a decision costs two hash lookups for each ancestor directory.
@@ -10,6 +11,8 @@ pub(super) mod text;
 
 use std::collections::HashSet;
 use std::num::NonZeroUsize;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use gix::bstr::ByteSlice;
@@ -21,9 +24,13 @@ use self::text::decode_rules;
 use super::error::VolumeError;
 use super::inode::{InodeContent, InodeNumber};
 use super::inode_table::InodeTable;
+use super::local::{LocalParent, StagedFile, local_error};
+use super::paths::ViewPathResolver;
 use super::{Volume, VolumeResult};
+use crate::base::id::FileId;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
 use crate::base::sync::lock;
 use crate::model::merge::visible;
 use crate::model::merge::visible::EntryRole;
@@ -35,6 +42,17 @@ static FILE_NAME: LazyLock<EntryName> =
 const FILE_BYTES_MAX: u32 = 1 << 20;
 const UNREADABLE: &str = "a .cellfsignore cannot be read; `cellfs status` names the file";
 const PARSED_FILES_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
+
+/// A local file or directory whose parent is replicated.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LocalEntry {
+    /// The path in the folder, or `None` if another node has removed the parent.
+    pub path: Option<VolumePath>,
+    /// The place in the state directory.
+    pub stored_at: PathBuf,
+    /// Whether a replicated entry has the same path.
+    pub hides_replicated: bool,
+}
 
 /// What earlier decisions have found out.
 #[derive(Debug)]
@@ -102,6 +120,53 @@ impl Volume {
         }
     }
 
+    /// Lists the topmost local entries, sorted by path, for `cellfs status`, `why` and `ignore`.
+    ///
+    /// # Errors
+    /// Fails on an I/O or object store error.
+    pub fn local_entries(&self) -> VolumeResult<Vec<LocalEntry>> {
+        let parents = self.local.parents();
+        let (mut entries, view) = (Vec::new(), self.view());
+        let mut paths = ViewPathResolver::new(self, &view);
+        for id in parents {
+            let dir = match paths.path(id)? {
+                Some(path) => VolumePath::new(&path).ok(),
+                None => self.uncommitted_path(id),
+            };
+            let listing = self.local.read_dir(LocalParent::Replicated(id))?;
+            for entry in listing.into_iter().flatten() {
+                let entry = entry.map_err(local_error)?;
+                let name = EntryName::new(entry.file_name().as_bytes())?;
+                let replicated = view.state.files_at(self.source(&view), id, &name)?;
+                entries.push(LocalEntry {
+                    path: dir.as_ref().map(|dir| dir.join(&name)),
+                    stored_at: entry.path(),
+                    hides_replicated: !replicated.is_empty(),
+                });
+            }
+        }
+        entries.sort();
+        Ok(entries)
+    }
+
+    /// Returns the path of a directory that the folder shows although an earlier view lacked it.
+    fn uncommitted_path(&self, id: FileId) -> Option<VolumePath> {
+        let table = self.lock();
+        let inode = table.inodes.get(table.by_id.get(&id)?)?;
+        let is_committed = || {
+            let record = table.view.state.record(self.source(&table.view), id);
+            record.is_ok_and(|it| it.is_some_and(|it| it.is_visible()))
+        };
+        let is_on_its_way = inode.is_new || table.committing.contains(&inode.ino);
+        let is_shown = !inode.removed && (is_on_its_way || is_committed());
+        is_shown.then(|| VolumePath::from_names(&table.path_of(inode.ino)))
+    }
+
+    /// Copies or links replicated content into the local tree, where the content has no name yet.
+    pub(crate) fn stage_local_file(&self, source: InodeContent) -> VolumeResult<StagedFile> {
+        (self.local).stage(source, &|content, at, len| self.read(content, at, len))
+    }
+
     fn match_rules(&self, dir: InodeNumber, name: &EntryName, is_dir: bool) -> VolumeResult<bool> {
         let mut table = self.lock();
         let (mut contents, mut at, mut height) = (Vec::new(), Some(dir), 0);
@@ -115,7 +180,7 @@ impl Volume {
         if contents.is_empty() {
             return Ok(false);
         }
-        let mut names = Self::path_of(&table, dir);
+        let mut names = table.path_of(dir);
         drop(table);
         let mut files = Vec::new();
         for (height, content) in contents {

@@ -298,6 +298,33 @@ pub struct VolumeInode {
 }
 
 impl VolumeInode {
+    /// Returns an unused inode for a view entry, without a name and without content.
+    #[must_use]
+    pub fn new(ino: InodeNumber, shown: VisibleEntry) -> Self {
+        Self {
+            ino,
+            kind: shown.kind.posix_kind(),
+            attr: attr_of(&shown),
+            shown,
+            previous_versions: Vec::new(),
+            place: None,
+            other_names: Vec::new(),
+            link_count: 1,
+            subdirs: SubdirCount::Unknown,
+            data: InodeContent::None,
+            passthrough: None,
+            pages: PageCacheState::None,
+            dirty: None,
+            is_new: false,
+            removed: false,
+            created_ms: 0,
+            lookups: 0,
+            opens: 0,
+            writers: 0,
+            children: HashMap::new(),
+        }
+    }
+
     /// Returns the file id. A merged directory uses the smallest id.
     #[must_use]
     pub fn id(&self) -> FileId {

@@ -15,13 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::VolumeError;
 use super::growth_checks::GrowthChecks;
-use super::inode::{
-    ChildEntry, InodeContent, InodeMap, InodeNumber, PageCacheState, ROOT_INO, SubdirCount,
-    VolumeInode, attr_of,
-};
+use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
 use super::local::waiting::WaitingFiles;
 use super::name_change::NameChange;
-use super::numbers::BranchCounters;
 use super::preview_table::PreviewTable;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
@@ -33,6 +29,7 @@ use crate::model::record::change::RecordChange;
 use crate::model::record::model::{FileKind, oid_bytes};
 use crate::storage::git::objects::{ObjectKind, id_of};
 use crate::storage::git::repo::BareRepo;
+use crate::volume::counters::BranchCounters;
 
 /// The stores that lookups read, in addition to the inode table.
 #[derive(Debug, Clone, Copy)]
@@ -200,7 +197,7 @@ const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
 impl InodeTable {
     /// Creates a table with only the root inode.
     #[must_use]
-    pub fn new(view: View, counters: BranchCounters, first_ino: InodeNumber) -> Self {
+    pub fn new(view: View, counters: BranchCounters) -> Self {
         let mut table = Self {
             view,
             inodes: InodeMap::default(),
@@ -223,7 +220,7 @@ impl InodeTable {
             root_attr_state: None,
             vacated: LruCache::new(VACATED_MAX),
             forgotten: LruCache::unbounded(),
-            next_ino: first_ino,
+            next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
             previews: PreviewTable::default(),
         };
@@ -590,26 +587,8 @@ fn root_inode() -> VolumeInode {
         xattrs: BTreeMap::new(),
     };
     VolumeInode {
-        ino: ROOT_INO,
-        kind: FileKind::Dir,
-        attr: attr_of(&shown),
-        shown,
-        place: None,
-        other_names: Vec::new(),
-        link_count: 1,
-        subdirs: SubdirCount::default(),
-        data: InodeContent::None,
-        passthrough: None,
-        pages: PageCacheState::None,
-        dirty: None,
-        is_new: false,
-        removed: false,
-        previous_versions: Vec::new(),
-        created_ms: 0,
         lookups: 1,
-        opens: 0,
-        writers: 0,
-        children: HashMap::new(),
+        ..VolumeInode::new(ROOT_INO, shown)
     }
 }
 

@@ -35,7 +35,6 @@ use crate::base::sync::{lock, read_lock, write_lock};
 use crate::base::{descriptors, sys};
 use crate::model::record::attributes::is_attributes_file;
 use crate::model::record::model::{FileKind, FileVersion, Record};
-use crate::model::record::trie;
 use crate::storage::chunk;
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::{
@@ -45,7 +44,7 @@ use crate::storage::chunk::pointer;
 use crate::storage::chunk::pointer::POINTER_BYTES_MAX;
 use crate::storage::chunk::store::{ChunkError, ChunkStore};
 use crate::storage::chunk::{ChunkId, ChunkedFile, Sha256, cut};
-use crate::storage::git::objects::{LayeredStore, ObjectError, ObjectKind, ObjectStore, id_of};
+use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore, id_of};
 
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
@@ -276,7 +275,7 @@ impl Volume {
         if let Some(c) = &*store {
             return Ok(c.clone());
         }
-        let opened = Arc::new(ChunkStore::open(&self.dir.join("chunks"))?);
+        let opened = Arc::new(ChunkStore::open(&self.dir().join("chunks"))?);
         *store = Some(opened.clone());
         Ok(opened)
     }
@@ -284,37 +283,14 @@ impl Volume {
     /// Returns whether the chunk store has been created.
     #[must_use]
     pub fn has_chunks(&self) -> bool {
-        lock(&self.large.store).is_some() || self.dir.join("chunks").exists()
+        lock(&self.large.store).is_some() || self.dir().join("chunks").exists()
     }
 
     /// Sets the fetcher for missing content. Only the first call has an effect.
     pub fn set_fetcher(&self, fetcher: Arc<dyn ContentFetcher>) {
         if self.large.fetcher.set(fetcher).is_err() {
-            tracing::warn!(volume = %self.name, "the volume already has a content fetcher");
+            tracing::warn!(volume = %self.name(), "the volume already has a content fetcher");
         }
-    }
-
-    /// Visits the records that differ between `before` and `view`, or every record if `before` is
-    /// `None`.
-    pub(super) fn visit_changed_records(
-        &self,
-        before: Option<&View>,
-        view: &View,
-        visit: &mut dyn FnMut(FileId, &[Option<&Record>]),
-    ) -> VolumeResult<()> {
-        let stage = before.unwrap_or(view).stage.clone();
-        let both = LayeredStore::new(stage, view.stage.clone());
-        let both: &dyn ObjectStore = &both;
-        let src = self.source_of(both);
-        let was = match before {
-            Some(before) => before.state.ids,
-            None => trie::empty::<Record>(src)?,
-        };
-        trie::visit_differing(src, &[was, view.state.ids], &mut |id, row| {
-            visit(id, row);
-            Ok(())
-        })?;
-        Ok(())
     }
 
     /// Makes the next [`Volume::take_large_file_changes`] report every large file.
@@ -334,9 +310,10 @@ impl Volume {
     pub(super) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {
         let reported = lock(&self.large.reported_view).clone();
         let mut heads = BTreeSet::new();
-        self.visit_changed_records(reported.as_ref(), &self.view(), &mut |_, row| {
-            heads.extend(manifest_heads(row.last().copied().flatten()));
-        })?;
+        self.store
+            .visit_changed_records(reported.as_ref(), &self.view(), |_, _, record| {
+                heads.extend(manifest_heads(record));
+            })?;
         Ok(heads)
     }
 
@@ -351,22 +328,23 @@ impl Volume {
         let mut heads: BTreeMap<Oid, [Option<Oid>; 2]> = BTreeMap::new();
         let (mut files, mut paths_changed) = (Vec::new(), reported.is_none());
         let mut mentions_copies = false;
-        self.visit_changed_records(reported.as_ref(), &view, &mut |id, row| {
-            let rows = [row.first(), row.last()].map(|r| r.copied().flatten());
-            paths_changed |= affects_other_paths(rows);
-            mentions_copies |= rows[1].is_some_and(|record| sets_copies(&*view.stage, record));
-            let [was, now] = rows.map(manifest_heads);
-            if !was.is_empty() || !now.is_empty() {
-                files.push((id, now.clone()));
-            }
-            for head in now {
-                let over = was.first().filter(|_| !was.contains(&head)).copied();
-                let of = heads.entry(head).or_default();
-                let small =
-                    rows[0].and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
-                *of = [of[0].or(over), of[1].or_else(|| Some(small?.blob))];
-            }
-        })?;
+        self.store
+            .visit_changed_records(reported.as_ref(), &view, |id, old, new| {
+                let rows = [old, new];
+                paths_changed |= affects_other_paths(rows);
+                mentions_copies |= rows[1].is_some_and(|record| sets_copies(&*view.stage, record));
+                let [was, now] = rows.map(manifest_heads);
+                if !was.is_empty() || !now.is_empty() {
+                    files.push((id, now.clone()));
+                }
+                for head in now {
+                    let over = was.first().filter(|_| !was.contains(&head)).copied();
+                    let of = heads.entry(head).or_default();
+                    let small = rows[0]
+                        .and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
+                    *of = [of[0].or(over), of[1].or_else(|| Some(small?.blob))];
+                }
+            })?;
         let mut out = Vec::new();
         for (head, [replaces, outgrows]) in heads {
             match self.missing_chunks(&head, 1) {
@@ -610,6 +588,17 @@ impl Volume {
         Ok(k)
     }
 
+    /// Lists the chunks of a large file from the one at offset `at`. Reads the manifest on demand.
+    pub(super) fn chunks_from(
+        &self,
+        head: &ManifestHead,
+        at: u64,
+    ) -> impl Iterator<Item = VolumeResult<PositionedChunk>> {
+        let mut cursor = ManifestCursor::new(head, at);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
+        std::iter::from_fn(move || cursor.next(&mut get).map_err(Into::into).transpose())
+    }
+
     /// Reads up to `len` bytes of a large file at offset `at`. Fails with
     /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
     pub(super) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
@@ -633,11 +622,10 @@ impl Volume {
         }
         // There is no complete container, so assemble the range from chunks.
         let mut out = Vec::new();
-        let mut cursor = ManifestCursor::new(&k.head, at);
-        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
-        while at + (out.len() as u64) < end {
-            let place = cursor.next(&mut get).map_err(VolumeError::from)?;
-            let Some(p) = place else { break };
+        let mut places = self.chunks_from(&k.head, at);
+        while at + (out.len() as u64) < end
+            && let Some(p) = places.next().transpose()?
+        {
             let bytes = self.read_chunk(&chunks, &p).map_err(|e| match e {
                 VolumeError::Chunks(ChunkError::Missing(_)) => VolumeError::ContentMissing {
                     head: *id,
@@ -713,9 +701,8 @@ impl Volume {
             return Ok(k.head.len);
         }
         to.set_len(k.head.len)?;
-        let mut cursor = ManifestCursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
-        while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
+        for p in self.chunks_from(&k.head, 0) {
+            let p = p?;
             let lacks = |e| match e {
                 ChunkError::Missing(_) | ChunkError::Damaged(_) => VolumeError::ContentMissing {
                     head: *id,
@@ -748,20 +735,12 @@ impl Volume {
     pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
         let k = self.open_large(head)?;
         let chunks = self.chunks()?;
-        let mut out = Vec::new();
         if let Some((_, true)) = chunks.container_matching(&k.head.sha256, head)? {
-            return Ok(out);
+            return Ok(Vec::new());
         }
-        let mut cursor = ManifestCursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
-        while out.len() < limit
-            && let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)?
-        {
-            if !chunks.has(&p.chunk.id) {
-                out.push(p);
-            }
-        }
-        Ok(out)
+        let all = self.chunks_from(&k.head, 0);
+        let missing = all.filter(|p| !p.as_ref().is_ok_and(|p| chunks.has(&p.chunk.id)));
+        missing.take(limit).collect()
     }
 
     /// Like `store_content`, for a full disk: computes the object id but leaves large content in

@@ -11,7 +11,7 @@ use crate::base::id::{FileId, Oid};
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct LargeFileList {
-    /// The view of the last update, and the repository's count of removals then.
+    /// The view of the last update, and the repository's count of prunes then.
     basis: Option<(View, u64)>,
     files: BTreeMap<FileId, Vec<Oid>>,
 }
@@ -22,20 +22,22 @@ impl LargeFileList {
     /// # Errors
     /// Fails if the repository cannot be read. The list must then be discarded.
     pub fn update(&mut self, volume: &Volume) -> VolumeResult<()> {
-        let (removals, view) = (volume.repo.removals(), volume.view());
+        let (prunes, view) = (volume.repo.prune_count(), volume.view());
         // A prune may have removed the earlier view.
-        let before = self.basis.take().filter(|it| it.1 == removals);
+        let before = self.basis.take().filter(|it| it.1 == prunes);
         if before.is_none() {
             self.files.clear();
         }
         let before = before.as_ref().map(|it| &it.0);
-        volume.visit_changed_records(before, &view, &mut |id, row| {
-            match manifest_heads(row.last().copied().flatten()) {
-                heads if heads.is_empty() => self.files.remove(&id),
-                heads => self.files.insert(id, heads),
-            };
-        })?;
-        self.basis = Some((view, removals));
+        volume
+            .store
+            .visit_changed_records(before, &view, |id, _, record| {
+                match manifest_heads(record) {
+                    heads if heads.is_empty() => self.files.remove(&id),
+                    heads => self.files.insert(id, heads),
+                };
+            })?;
+        self.basis = Some((view, prunes));
         Ok(())
     }
 

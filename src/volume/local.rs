@@ -11,7 +11,7 @@
 
 mod files;
 mod names;
-mod report;
+
 pub(crate) mod save_names;
 mod staging;
 pub(crate) mod waiting;
@@ -23,17 +23,18 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, RwLock};
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
-pub use self::report::LocalEntry;
+
 pub(crate) use self::staging::StagedFile;
+use super::VolumeResult;
 use super::error::VolumeError;
 use super::inode::InodeNumber;
-use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::sync::{lock, read_lock, write_lock};
@@ -129,6 +130,8 @@ pub struct LocalTree {
     /// The inodes that kept their number from the inode table. Every request asks, so the set has a
     /// lock of its own, which is taken after any other lock.
     adopted: Arc<RwLock<HashSet<InodeNumber>>>,
+    /// The number of files staged so far.
+    staged: AtomicU64,
 }
 
 /// Passes an error of the stored tree on to the calling program.
@@ -223,6 +226,7 @@ impl LocalTree {
             adopted: table.adopted.clone(),
             table: Mutex::new(table),
             parents: RwLock::new(parents),
+            staged: AtomicU64::new(0),
         })
     }
 
@@ -265,6 +269,11 @@ impl LocalTree {
         let parents = read_lock(&self.parents);
         let found = ids.iter().filter(|id| parents.contains(id));
         found.map(|id| LocalParent::Replicated(*id)).collect()
+    }
+
+    /// Returns the replicated directories that have local entries.
+    pub(super) fn parents(&self) -> Vec<FileId> {
+        read_lock(&self.parents).iter().copied().collect()
     }
 
     fn parked_path(&self, ino: InodeNumber) -> PathBuf {
@@ -389,13 +398,5 @@ impl LocalTree {
     pub fn read_dir(&self, dir: LocalParent) -> VolumeResult<Option<fs::ReadDir>> {
         let table = lock(&self.table);
         if_present(fs::read_dir(self.parent_path(&table, dir)?)).map_err(local_error)
-    }
-}
-
-impl Volume {
-    /// Returns the paths that stay on this node.
-    #[must_use]
-    pub fn local(&self) -> &LocalTree {
-        &self.local
     }
 }

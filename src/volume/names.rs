@@ -3,12 +3,12 @@
 //! Invariant: a name stays bound only while the inode's kind, content and file ids match the view,
 //! or while the inode has uncommitted local changes. Everything runs under the table lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::VolumeError;
+use super::inode::ROOT_INO;
 use super::inode::{
-    ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, PageCacheState, SubdirCount,
-    VolumeInode, attr_of,
+    ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, SubdirCount, VolumeInode, attr_of,
 };
 use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupContext};
 use super::preview_table::ShownPreview;
@@ -45,6 +45,53 @@ impl InodeTable {
         let found = visible::lookup(src, &self.view.state, &d.shown.dirs, name)?;
         let found = found.and_then(super::submodule::in_folder);
         found.map(|s| self.bind(cx, dir, s)).transpose()
+    }
+
+    /// Refreshes the root inode from the root's record if the view has changed. The root has
+    /// no name, so no lookup covers the root.
+    pub(crate) fn load_root(&mut self, cx: LookupContext<'_>) -> Result<(), VolumeError> {
+        if self.root_attr_state == Some(self.view.state) {
+            return Ok(());
+        }
+        let state = self.view.state;
+        let record = state.record(RecordStore::new(&*self.view.stage, cx.cache), FileId::ROOT)?;
+        // Uncommitted local changes are newer than the view.
+        let has_pending = self
+            .pending
+            .iter()
+            .any(|p| p.change.id() == Some(FileId::ROOT));
+        if let Some(r) = record
+            && !has_pending
+            && let Some(i) = self.inodes.get_mut(&ROOT_INO)
+        {
+            let f = &r.fields;
+            i.attr.mode = f.mode.map_or(i.attr.mode, |m| m.value);
+            i.attr.mtime = f.mtime.map_or(i.attr.mtime, |m| m.value);
+            i.attr.uid = f.uid.map(|u| u.value);
+            i.attr.gid = f.gid.map(|g| g.value);
+            i.attr.ctime = i.attr.ctime.max(i.attr.mtime);
+            let set = f.xattrs.iter();
+            let set = set.filter_map(|(name, v)| Some((name.clone(), v.value.clone()?)));
+            i.shown.xattrs = set.collect();
+        }
+        self.root_attr_state = Some(state);
+        Ok(())
+    }
+
+    /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
+    #[must_use]
+    pub fn path_of(&self, ino: InodeNumber) -> Vec<EntryName> {
+        let mut out = Vec::new();
+        let mut at = ino;
+        while let Some((dir, name)) = self.inodes.get(&at).and_then(|i| i.place.clone()) {
+            out.push(name);
+            at = dir;
+            if out.len() > 4096 {
+                break;
+            }
+        }
+        out.reverse();
+        out
     }
 
     /// Lists a directory, sorted by name.
@@ -124,26 +171,10 @@ impl InodeTable {
             None => {
                 let (ino, data, attr) = self.new_inode_parts(cx, &s)?;
                 let inode = VolumeInode {
-                    ino,
-                    kind: s.kind.posix_kind(),
                     attr,
-                    shown: s.clone(),
-                    place: None,
-                    other_names: Vec::new(),
                     link_count: link_count_of(&s),
-                    subdirs: SubdirCount::default(),
                     data,
-                    passthrough: None,
-                    pages: PageCacheState::None,
-                    dirty: None,
-                    is_new: false,
-                    removed: false,
-                    previous_versions: Vec::new(),
-                    created_ms: 0,
-                    lookups: 0,
-                    opens: 0,
-                    writers: 0,
-                    children: HashMap::new(),
+                    ..VolumeInode::new(ino, s.clone())
                 };
                 self.inodes.insert(ino, inode);
                 let known = known.and_then(|k| self.inodes.get(&k));

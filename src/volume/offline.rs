@@ -17,7 +17,6 @@ use super::blobs::read_at;
 use super::chain::{CommitContext, CommitStorage};
 use super::inode::InodeContent;
 use super::large::{KindAndThreshold, put_manifest};
-use super::numbers::BranchCounters;
 use super::recover::{self, ReplayInput};
 use super::view::{HeadInfo, View};
 use super::{AuthorIdentity, VolumeResult, derive};
@@ -26,13 +25,14 @@ use crate::base::id::{BranchId, FileId, NodeId, Oid};
 use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::git_commit;
 use crate::model::record::model::FileKind;
+use crate::model::record::removal::HistoryRemovals;
 use crate::storage::chunk::{ChunkedFile, cut};
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 use crate::storage::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
+use crate::volume::counters::BranchCounters;
 
 /// How often a journal is read before a fault counts. A running node appends and rotates meanwhile.
 const JOURNAL_READS: usize = 3;
@@ -149,7 +149,7 @@ impl OfflineVolume {
                 volume.collect_overlay_files(&overlay, &used);
             }
         }
-        volume.load_gaps(dir);
+        volume.load_removals(dir);
         Ok(volume)
     }
 
@@ -244,24 +244,21 @@ impl OfflineVolume {
         }
     }
 
-    fn load_gaps(&mut self, dir: &Path) {
-        // Only past states depend on the gaps, and selecting such a state reads the notes again.
-        let Ok(gaps) = HistoryGaps::read(&*self.view.stage, [self.view.state.refs]) else {
+    fn load_removals(&mut self, dir: &Path) {
+        // Only past states depend on the removals, and selecting such a state reads the notes again.
+        let Ok(removals) = HistoryRemovals::read(&*self.view.stage, [self.view.state.refs]) else {
             return;
         };
-        let pruned = super::gaps::read_ids(&dir.join(super::gaps::PRUNED_FILE));
-        let pending = gaps.purges.iter().filter(|it| !pruned.contains(&it.0.to));
-        let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
-        self.withheld_blobs = &blobs - &gaps.spared_blobs();
-        self.repo.declare_gaps(gaps.objects);
+        self.withheld_blobs = super::removal::read_withheld_blobs(dir, &removals);
+        self.repo.declare_removed(removals.objects);
     }
 
     /// Returns whether a past version was purged, even if the disk still has some of its content.
     #[must_use]
     pub fn is_purged(&self, kind: FileKind, blob: Oid) -> bool {
-        let purged = &self.repo.declared_gaps().blobs;
+        let purged = &self.repo.declared_removed().blobs;
         !purged.is_empty()
-            && super::gaps::git_blob(&*self.repo, kind, blob).is_ok_and(|id| {
+            && super::removal::git_blob(&*self.repo, kind, blob).is_ok_and(|id| {
                 let is_rewritten = || self.repo.has(&id).unwrap_or(false);
                 self.withheld_blobs.contains(&id) || purged.contains(&id) && !is_rewritten()
             })

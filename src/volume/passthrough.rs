@@ -362,9 +362,7 @@ impl Volume {
             }
         }
         drop(table);
-        if !stale.is_empty() {
-            self.invalidate_mounts(None, stale);
-        }
+        self.invalidate_mounts(None, stale);
     }
 
     /// Undoes `bind_passthrough` once the file has no writers and is fully committed.

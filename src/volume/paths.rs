@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::store::VolumeStore;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
@@ -22,7 +23,7 @@ const DEPTH_MAX: usize = 4096;
 
 /// Resolves paths and attributes in a view, with a per-directory cache.
 pub struct ViewPathResolver<'a> {
-    volume: &'a Volume,
+    store: &'a VolumeStore,
     view: &'a View,
     dirs: HashMap<FileId, Option<Arc<Vec<u8>>>>,
     files: HashMap<Vec<u8>, Option<Arc<Vec<u8>>>>,
@@ -39,7 +40,7 @@ impl<'a> ViewPathResolver<'a> {
     #[must_use]
     pub fn new(volume: &'a Volume, view: &'a View) -> Self {
         Self {
-            volume,
+            store: &volume.store,
             view,
             dirs: HashMap::from([(FileId::ROOT, Some(Arc::default()))]),
             files: HashMap::new(),
@@ -52,7 +53,7 @@ impl<'a> ViewPathResolver<'a> {
     /// # Errors
     /// Fails on an object store error.
     pub fn path(&mut self, id: FileId) -> VolumeResult<Option<Arc<Vec<u8>>>> {
-        let src = self.volume.source(self.view);
+        let src = self.store.source(self.view);
         let mut below = Vec::new();
         let mut at = id;
         let mut path = loop {
@@ -96,10 +97,10 @@ impl<'a> ViewPathResolver<'a> {
         id: FileId,
         path: &[u8],
     ) -> VolumeResult<(Option<CopyNumber>, u64)> {
-        let Some(record) = self.view.state.record(self.volume.source(self.view), id)? else {
+        let Some(record) = self.view.state.record(self.store.source(self.view), id)? else {
             return Ok((None, 0));
         };
-        let times = self.volume.repo.commit_times();
+        let times = self.store.repo.commit_times();
         let written_ms = record
             .all_versions()
             .map(|it| times.time_of(it.stamp).ms)
@@ -122,6 +123,40 @@ impl<'a> ViewPathResolver<'a> {
         }
         let text = self.attribute(path, COPIES_ATTRIBUTE)?;
         Ok(text.and_then(|text| text.parse().ok()))
+    }
+
+    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
+    /// has no leading or trailing slash, and is empty for the root.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn large_files_below(&mut self, path: &[u8]) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let mut files = Vec::new();
+        self.store
+            .visit_changed_records(None, self.view, |id, _, record| {
+                let heads = super::large::manifest_heads(record);
+                let shown = record.and_then(Record::kind);
+                if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
+                    files.push((id, head, heads));
+                }
+            })?;
+
+        let mut out = Vec::new();
+        for (id, head, heads) in files {
+            if let Some(p) = self.path(id)?
+                && is_below(&p, path)
+            {
+                let path = p.as_ref().clone();
+                out.push(LargeFileAtPath {
+                    id,
+                    path,
+                    head,
+                    heads,
+                });
+            }
+        }
+        out.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(out)
     }
 
     /// Returns the value of a git attribute for a path.
@@ -181,18 +216,12 @@ pub(super) fn attributes_in(
     root: &Oid,
     dir: &[u8],
 ) -> VolumeResult<Option<Arc<Vec<u8>>>> {
-    let mut tree = *root;
-    for name in dir.split(|b| *b == b'/').filter(|n| !n.is_empty()) {
-        match git_tree::find(objs, &tree, name)? {
-            Some(e) if e.is_tree() => tree = e.id,
-            _ => return Ok(None),
-        }
-    }
-    let found = git_tree::find(objs, &tree, FILE_NAME.as_bytes())?;
-    let Some(e) = found.filter(|e| !e.is_tree()) else {
+    let names = dir.split(|b| *b == b'/').filter(|n| !n.is_empty());
+    let found = git_tree::find_path(objs, *root, names.chain([FILE_NAME.as_bytes()]))?;
+    let Some((_, id)) = found.filter(|(mode, _)| *mode != git_tree::TREE) else {
         return Ok(None);
     };
-    let bytes = objs.get(&e.id, ObjectKind::Blob)?;
+    let bytes = objs.get(&id, ObjectKind::Blob)?;
     Ok(Some(bytes).filter(|b| b.len() <= BYTES_MAX))
 }
 
@@ -207,46 +236,6 @@ pub struct LargeFileAtPath {
     pub head: Oid,
     /// The manifest heads of every version.
     pub heads: Vec<Oid>,
-}
-
-impl Volume {
-    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
-    /// has no leading or trailing slash, and is empty for the root.
-    ///
-    /// # Errors
-    /// Fails on an object store error.
-    pub fn large_files_below(
-        &self,
-        view: &View,
-        path: &[u8],
-    ) -> VolumeResult<Vec<LargeFileAtPath>> {
-        let mut files = Vec::new();
-        self.visit_changed_records(None, view, &mut |id, row| {
-            let record = row.last().copied().flatten();
-            let heads = super::large::manifest_heads(record);
-            let shown = record.and_then(Record::kind);
-            if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
-                files.push((id, head, heads));
-            }
-        })?;
-        let mut places = ViewPathResolver::new(self, view);
-        let mut out = Vec::new();
-        for (id, head, heads) in files {
-            if let Some(p) = places.path(id)?
-                && is_below(&p, path)
-            {
-                let path = p.as_ref().clone();
-                out.push(LargeFileAtPath {
-                    id,
-                    path,
-                    head,
-                    heads,
-                });
-            }
-        }
-        out.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(out)
-    }
 }
 
 /// Returns whether `path` equals or is inside `above`. An empty `above` is the root.

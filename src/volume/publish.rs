@@ -1,56 +1,48 @@
 //! Publishes the view as the commit that git clients fetch.
 //!
+//! git clients normally cause commits: checkpoints, refresh commits, and the commit that drops
+//! replaced history after a forced push. On a read-only member they get the newest commit that needs
+//! none of those, and the node asks a writing member for the missing commit.
+//!
 //! Runs on the volume's thread before the git gateway lists refs.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::VolumeResult;
-use super::chain::PreparedCommit;
+use super::error::VolumeError;
 use super::view::View;
 use super::worker::VolumeWorker;
+use super::writer::CommitWriter;
 use crate::base::id::Oid;
-use crate::base::sync::lock;
-use crate::model::merge::view::{NewContentCommit, write_content_commit};
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
 
 /// Minimum interval between checkpoint commits created for git clients.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// State that outlives one request of a fetching client.
-#[derive(Debug, Default)]
-pub(super) struct PublishState {
-    last_checkpoint: Mutex<Option<Instant>>,
-}
-
 impl VolumeWorker<'_> {
     /// See [`super::Volume::publish_main`].
     pub(super) fn publish_main(&mut self) -> VolumeResult<Option<Oid>> {
-        if self.volume.require_commits().is_err() {
+        if !self.may_commit() {
             return self.publish_without_commit().map(|(commit, _)| commit);
         }
         self.commit(false)?;
-        self.prepare_fetch()?;
+        self.push_session().prepare_fetch()?;
         let v = self.volume;
         let view = v.view();
         let Some(commit) = view.commit else {
             return Ok(None);
         };
         if !v.repo().has(&commit)? {
-            let recent = {
-                let s = lock(&v.published.last_checkpoint);
-                s.is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL)
-            };
-            if recent && let Some(last) = v.repo().get_ref(&v.ref_table(&view)?.default) {
+            let recent = (self.last_checkpoint).is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL);
+            if recent && let Some(last) = v.repo().get_ref(&v.store.ref_table(&view)?.default) {
                 return Ok(Some(last));
             }
             self.checkpoint(&view)?;
-            let mut s = lock(&v.published.last_checkpoint);
-            *s = Some(Instant::now());
+            self.last_checkpoint = Some(Instant::now());
         }
-        let commit = v.exported(self.refresh_export(commit)?)?;
+        let commit = v.export.commit(self.refresh_export(commit)?)?;
         self.flush_held()?;
-        v.write_default_ref(&view, commit)?;
+        v.ref_files.write_default(&view, commit)?;
         Ok(Some(commit))
     }
 
@@ -58,44 +50,68 @@ impl VolumeWorker<'_> {
     /// current rules. Returns the content commit to export.
     fn refresh_export(&mut self, commit: Oid) -> VolumeResult<Oid> {
         let view = self.volume.view();
-        let Some(message) = self.volume.refresh_message(&view, commit)? else {
+        let Some(message) = self.volume.export.refresh_message(&view, commit)? else {
             return Ok(commit);
         };
-        let (stamp, births) = self.next_stamp();
-        let stage = MemoryStore::over(view.stage.clone());
-        let who = self.volume.author();
-        let new = NewContentCommit {
-            tree: view.tree,
-            parents: vec![commit],
-            dot: stamp.dot(),
-            name: &who.name,
-            email: &who.email(),
-            seconds: self.volume.commit_context().author_seconds(stamp),
-            message: &message,
-            placed: Vec::new(),
-        };
-        let refresh = write_content_commit(&stage, new)?;
-        self.install_commit(
-            &view,
-            &stage,
-            PreparedCommit {
-                content: Some(refresh),
-                ..PreparedCommit::checkpoint(&view, stamp, births)
-            },
-        )?;
+        let (stage, mut next) = (
+            MemoryStore::over(view.stage.clone()),
+            self.next_commit(&view),
+        );
+        let context = self.volume.store.commit_context();
+        next.write_content(&context, &stage, vec![commit], &message)?;
+        let refresh = next.content.unwrap_or(commit);
+        self.install(&view, &stage, next)?;
         Ok(refresh)
     }
 
-    /// Creates a checkpoint commit: a record commit without changes whose content is the view's
-    /// derived commit. The derived commit is identical on every node, so later views descend from
-    /// the commit given to a client.
-    pub(super) fn checkpoint(&mut self, view: &View) -> VolumeResult<()> {
-        let (stamp, births) = self.next_stamp();
-        let stage = MemoryStore::over(view.stage.clone());
-        self.install_commit(
-            view,
-            &stage,
-            PreparedCommit::checkpoint(view, stamp, births),
-        )
+    /// Returns the published commit, and whether the commit is the final form of the view.
+    pub(super) fn publish_without_commit(&mut self) -> VolumeResult<(Option<Oid>, bool)> {
+        let (volume, view) = (self.volume, self.volume.view());
+        let shown = || {
+            Ok::<_, VolumeError>(
+                volume
+                    .repo()
+                    .get_ref(&volume.store.ref_table(&view)?.default),
+            )
+        };
+        let prepared = self.push_session().prepare_fetch();
+        match prepared {
+            // The view reaches commits that a forced push replaced. Clients stay at that push.
+            Err(VolumeError::ReadOnly) => {
+                self.flush_held()?;
+                volume.ref_files.update(&view);
+                return Ok((shown()?, false));
+            }
+            other => other?,
+        }
+        let Some(content) = view.commit else {
+            return Ok((None, true));
+        };
+        let (commit, is_final) = if volume.repo().has(&content)? {
+            let is_final = volume.export.refresh_message(&view, content)?.is_none();
+            (Some(volume.export.commit(content)?), is_final)
+        } else {
+            (self.newest_head_after(&view, shown()?)?, false)
+        };
+        if let Some(commit) = commit {
+            self.flush_held()?;
+            volume.ref_files.write_default(&view, commit)?;
+        }
+        Ok((shown()?, is_final))
+    }
+
+    /// Returns the exported commit of the newest head that contains `shown`. Every later view
+    /// descends from that head, so clones still fast-forward.
+    fn newest_head_after(&self, view: &View, shown: Option<Oid>) -> VolumeResult<Option<Oid>> {
+        let mut heads: Vec<_> = view.heads.iter().collect();
+        heads.sort_by_key(|head| std::cmp::Reverse(head.stamp.hlc));
+        for content in heads.iter().filter_map(|head| head.content) {
+            let commit = self.volume.export.commit(content)?;
+            let graph = self.volume.store.graph(&*view.stage);
+            if graph.contains(commit, shown.as_slice())? {
+                return Ok(Some(commit));
+            }
+        }
+        Ok(None)
     }
 }

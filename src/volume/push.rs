@@ -6,42 +6,106 @@
 mod base;
 mod clients;
 mod default_branch;
-pub(super) mod import;
-pub(super) mod lineage;
+mod import;
+mod lineage;
 mod positions;
 mod stale_clone;
-pub(super) mod state;
+mod state;
 pub(super) mod upstream;
 mod verdict;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::chain::PreparedCommit;
-use super::dots::HeadAncestry;
+use super::export::HistoryExport;
+use super::ref_files::RefFiles;
+use super::removal::HistoryRemover;
+use super::store::VolumeStore;
 use super::view::View;
-use super::worker::VolumeWorker;
-use super::{RequestedRefUpdate, Volume, VolumeResult};
+use super::writer::CommitWriter;
+use super::{RequestedRefUpdate, VolumeResult};
+use crate::base::id::FileId;
 use crate::base::id::Oid;
-use crate::model::record::change;
+use crate::base::stamp::Dot;
+use crate::base::sync::lock;
 use crate::model::record::change::RecordChange;
 use crate::model::record::ref_markers::{DEFAULT, put_note};
 use crate::storage::git::incoming;
 use crate::storage::git::objects::MemoryStore;
 use import::BranchUpdate;
+use positions::ClientPositions;
+use state::PushState;
 
 /// The outcome of one ref update. The client shows the text of a refusal.
 pub type RefVerdict = Result<(), String>;
 
-impl Volume {
+/// Receives the pushes to one volume, and tracks the clones that could push.
+#[derive(Debug)]
+pub struct PushReceiver {
+    store: Arc<VolumeStore>,
+    export: Arc<HistoryExport>,
+    remover: Arc<HistoryRemover>,
+    ref_files: Arc<RefFiles>,
+    /// Held for a whole session. Only the worker opens sessions, so nobody waits for the lock.
+    state: Mutex<PushState>,
+}
+
+/// A [`PushReceiver`] at work on the volume's thread, where it can commit.
+pub(super) struct ReceiverSession<'a> {
+    store: &'a VolumeStore,
+    export: &'a HistoryExport,
+    remover: &'a HistoryRemover,
+    ref_files: &'a RefFiles,
+    state: MutexGuard<'a, PushState>,
+    writer: &'a mut dyn CommitWriter,
+}
+
+impl PushReceiver {
+    pub(super) fn new(
+        store: Arc<VolumeStore>,
+        export: Arc<HistoryExport>,
+        remover: Arc<HistoryRemover>,
+        ref_files: Arc<RefFiles>,
+    ) -> Self {
+        Self {
+            store,
+            export,
+            remover,
+            ref_files,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Reads where the clones stand. The view must be recovered.
+    pub(super) fn load_positions(&self) {
+        lock(&self.state).clients = ClientPositions::load(&self.store);
+    }
+
+    pub(super) fn session<'a>(&'a self, writer: &'a mut dyn CommitWriter) -> ReceiverSession<'a> {
+        ReceiverSession {
+            store: &self.store,
+            export: &self.export,
+            remover: &self.remover,
+            ref_files: &self.ref_files,
+            state: lock(&self.state),
+            writer,
+        }
+    }
+
+    /// Returns the files that the last push wrote, once. They may be git-lfs pointers.
+    pub(super) fn take_written_files(&self) -> Vec<(FileId, Dot, Oid)> {
+        std::mem::take(&mut lock(&self.state).written)
+    }
+
     /// Whether a push drops commits from the default branch. The objects must be in the repository.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn rewrites_default_branch(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<bool> {
-        self.repo().refresh();
-        let view = self.view();
-        let (table, graph) = (self.ref_table(&view)?, self.graph(&*view.stage));
+        self.store.repo.refresh();
+        let view = self.store.view();
+        let (table, graph) = (self.store.ref_table(&view)?, self.store.graph(&*view.stage));
         // The verdict refuses an `old` that lacks a pushed commit, so a client cannot understate it.
         for update in updates.iter().filter(|update| update.name == table.default) {
             if let (Some(old), Some(new)) = (update.old, update.new)
@@ -58,48 +122,40 @@ impl Volume {
     /// Fails if a peer would refuse the pushed objects, which would stop replication for good.
     pub(super) fn check_replicable(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<()> {
         let new: Vec<Oid> = updates.iter().filter_map(|update| update.new).collect();
-        let view = self.view();
-        let mut have: Vec<Oid> = view.heads.iter().filter_map(|head| head.content).collect();
-        let table = self.ref_table(&view)?;
-        have.extend(
-            updates
-                .iter()
-                .filter_map(|update| Some(table.visible.get(&update.name)?.to)),
-        );
-        Ok(incoming::check_sendable(self.repo(), &new, &have)?)
+        let view = self.store.view();
+        let mut have: Vec<Oid> = view.contents().collect();
+        let table = self.store.ref_table(&view)?;
+        let old = updates.iter().filter_map(|it| table.visible.get(&it.name));
+        have.extend(old.map(|entry| entry.to));
+        Ok(incoming::check_sendable(&self.store.repo, &new, &have)?)
     }
 }
 
-impl VolumeWorker<'_> {
-    /// See [`Volume::push`].
+impl ReceiverSession<'_> {
+    /// Decides the updates, and commits the accepted ones. With `atomic`, one refusal refuses all.
     pub(super) fn push(
         &mut self,
         updates: &[RequestedRefUpdate],
         atomic: bool,
     ) -> VolumeResult<Vec<RefVerdict>> {
-        self.commit(false)?;
+        self.writer.commit(false)?;
         self.drop_replaced_history()?;
-        let volume = self.volume;
-        volume.export_heads()?;
+        self.export.catch_up()?;
         // The packs written by git must be durable before a commit references the objects.
-        File::open(volume.repo().pack_dir())?.sync_all()?;
-        let view = volume.view();
-        let table = volume.ref_table(&view)?;
+        File::open(self.store.repo.pack_dir())?.sync_all()?;
+        let view = self.store.view();
+        let table = self.store.ref_table(&view)?;
         let decision = self.decide_push(&view, &table, updates, atomic)?;
 
         let stage = MemoryStore::over(view.stage.clone());
         let mut others = BTreeMap::new();
         let mut markers = Vec::new();
         let mut branch = None;
-        for (update, _) in updates
-            .iter()
-            .zip(&decision.verdicts)
-            .filter(|(_, v)| v.is_ok())
-        {
-            let Some(new) = update
-                .new
-                .filter(|_| decision.default.as_ref() == Some(&update.name))
-            else {
+        let decided = updates.iter().zip(&decision.verdicts);
+        let accepted = decided.filter(|it| it.1.is_ok()).map(|it| it.0);
+        for update in accepted.clone() {
+            let is_default = decision.default.as_ref() == Some(&update.name);
+            let Some(new) = update.new.filter(|_| is_default) else {
                 others.insert(update.name.clone(), update.new);
                 continue;
             };
@@ -110,17 +166,10 @@ impl VolumeWorker<'_> {
             }
             branch = Some(self.find_push_base(&view, update.old, new)?);
         }
-        let mut changes = table.plan_updates(volume.graph(&stage), others)?;
+        let mut changes = table.plan_updates(self.store.graph(&stage), others)?;
         changes.extend(markers);
-        let accepted = updates
-            .iter()
-            .zip(&decision.verdicts)
-            .filter(|it| it.1.is_ok());
-        changes.extend(volume.excuse_missing_parents(
-            &view,
-            &stage,
-            accepted.filter_map(|it| it.0.new),
-        )?);
+        let pushed = accepted.filter_map(|update| update.new);
+        changes.extend(self.remover.excuse_missing_parents(&view, &stage, pushed)?);
         self.record_push(&view, &stage, changes, branch.as_ref())?;
         Ok(decision.verdicts)
     }
@@ -136,27 +185,19 @@ impl VolumeWorker<'_> {
         if ref_changes.is_empty() && branch.is_none() {
             return Ok(());
         }
-        let volume = self.volume;
-        let (stamp, births) = self.next_stamp();
-        let mut commit = PreparedCommit::checkpoint(view, stamp, births);
+        let mut commit = self.writer.next_commit(view);
         let mut files = Vec::new();
         if let Some(branch) = branch {
-            let imported = branch.import(volume, view, stage, &mut commit)?;
+            let imported = self.import(branch, view, stage, &mut commit)?;
             ref_changes.extend(imported.markers);
             files = imported.files;
         }
-        let dots = HeadAncestry::new(volume.repo().clone(), &view.heads);
-        commit.state = change::apply(
-            volume.source_of(stage),
-            &dots,
-            &commit.state,
-            stamp,
-            &ref_changes,
-        )?;
-        self.install_commit(view, stage, commit)?;
-        self.pushed = files;
+        self.store
+            .apply_to_state(view, stage, &ref_changes, &mut commit)?;
+        self.writer.install(view, stage, commit)?;
+        self.state.written = files;
         // The push is durable. If the ref files fail now, the next git request writes them.
-        if self.flush_held_or_warn()
+        if self.writer.flush_held_or_warn()
             && let Some(branch) = branch
         {
             self.show_pushed_commit(branch.commit);
@@ -166,15 +207,16 @@ impl VolumeWorker<'_> {
 
     /// Advances the file of the default branch, unless a running fetch may rely on a later value.
     fn show_pushed_commit(&mut self, pushed: Oid) {
-        let (volume, view) = (self.volume, self.volume.view());
+        let view = self.store.view();
         let mut advance = || -> VolumeResult<()> {
             self.track_pushed_tips(&view)?;
-            let shown = volume.repo().get_ref(&volume.ref_table(&view)?.default);
-            if volume
-                .graph(&*view.stage)
-                .contains(pushed, shown.as_slice())?
-            {
-                volume.write_default_ref(&view, pushed)?;
+            let shown = self
+                .store
+                .repo
+                .get_ref(&self.store.ref_table(&view)?.default);
+            let graph = self.store.graph(&*view.stage);
+            if graph.contains(pushed, shown.as_slice())? {
+                self.ref_files.write_default(&view, pushed)?;
             }
             Ok(())
         };

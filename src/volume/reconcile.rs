@@ -43,7 +43,7 @@ impl Volume {
         // The diff needs the derived objects of the two views.
         let both = LayeredStore::new(from.stage.clone(), to.stage.clone());
         let known = |id| table.by_id.contains_key(&id);
-        let mut changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
+        let mut changes = diff::diff(self.store.source_of(&both), &from.state, &to.state, &known)?;
         // Names are looked up under their directory's ids, so those ids are updated first.
         changes.names.sort_by_key(|c| !stays_a_directory(c));
         // That update can take from an inode the id under which its old names are listed.
@@ -99,7 +99,7 @@ impl Volume {
         }
         for dir in dirs {
             if dir == ROOT_INO {
-                self.load_root(table)?;
+                table.load_root(self.cx())?;
             } else if let Some((p, n)) = table.inodes.get(&dir).and_then(|i| i.place.clone()) {
                 table.reconcile(self.cx(), p, &n, stale)?;
             }

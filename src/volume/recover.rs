@@ -15,11 +15,10 @@ use super::chain::CommitContext;
 use super::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use super::derive;
 use super::error::VolumeError;
-use super::gaps::HEAD_REF_DIRS;
 use super::inode::{InodeContent, PassthroughBinding};
 use super::large::KindAndThreshold;
-use super::numbers::BranchCounters;
 use super::overlay_file::OverlayFile;
+use super::ref_files::HEAD_REF_DIRS;
 use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, large};
 use crate::base::clock;
@@ -35,6 +34,7 @@ use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKi
 use crate::storage::git::repo::BareRepo;
 use crate::storage::git::{closure, incoming};
 use crate::storage::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
+use crate::volume::counters::BranchCounters;
 
 /// The on-disk state of the previous run, as input to [`replay`].
 #[derive(Debug)]
@@ -93,8 +93,8 @@ pub fn replay(
     while let Some(batch) = tail.next_batch(counters, wall_ms) {
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);
-        done.view = made.view;
-        done.committed = Some(made.record);
+        done.view = made.durable.view;
+        done.committed = Some(made.durable.record);
         *done.recovered_files.get_or_insert(0) += batch.written.len();
     }
     Ok(done)
@@ -178,7 +178,7 @@ pub(super) fn finish(
         );
     }
     flush_held_unless_full(volume)?;
-    volume.project_refs(&volume.view());
+    volume.ref_files.update(&volume.view());
     let bound = bound_overlays(&previous_run.recovered.entries);
     volume.set_orphans_aside(&bound)?;
     unbind_all(volume, &bound)?;

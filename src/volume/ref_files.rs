@@ -2,29 +2,33 @@
 //!
 //! Invariant: the files are a projection of the view and decide nothing. A file that cannot be
 //! written becomes a warning, affects no other file, and is retried at the next git request.
-//! Lock order: `written`, then `table`, then the commit graph.
+//! Lock order: `written`, then the store's table of refs, then the commit graph.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::{Arc, Mutex};
 
-use super::dots::HeadAncestry;
-use super::view::{HeadInfo, View};
-use super::{Volume, VolumeResult, derive};
-use crate::base::id::{NodeId, Oid};
-use crate::base::stamp::Stamp;
+use super::VolumeResult;
+use super::removal::HistoryRemover;
+use super::store::VolumeStore;
+use super::view::View;
+use super::warnings::VolumeWarnings;
+use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::merge::ref_table::RefTable;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::draft::DotResolver;
 use crate::model::record::ref_markers::{PUSHED, REPLACED};
 use crate::storage::git::objects::ObjectStore;
 
-/// What a volume remembers about its refs.
-#[derive(Debug, Default)]
-pub(super) struct RefCache {
-    graph: GraphCache,
-    /// The latest table, with the id of the blob that the table was derived from.
-    table: Mutex<Option<(Oid, Arc<RefTable>)>>,
+/// The directories of the head refs. After a purge the heads reach missing blobs, so git must not
+/// see them.
+pub(super) const HEAD_REF_DIRS: [&str; 2] = ["refs/cellfs/heads", "cellfs-heads"];
+
+/// The ref files of one repository.
+#[derive(Debug)]
+pub(super) struct RefFiles {
+    store: Arc<VolumeStore>,
+    remover: Arc<HistoryRemover>,
+    warnings: Arc<VolumeWarnings>,
     /// The table that the files show. `None` after a start or a failure.
     written: Mutex<Option<Arc<RefTable>>>,
 }
@@ -32,101 +36,85 @@ pub(super) struct RefCache {
 /// New values of ref files. `None` removes a file.
 type RefEdits = BTreeMap<String, Option<Oid>>;
 
-impl Volume {
-    pub(super) fn graph<'a>(&'a self, objs: &'a dyn ObjectStore) -> CommitGraph<'a> {
-        CommitGraph {
-            objs,
-            cache: &self.refs.graph,
+impl RefFiles {
+    pub(super) fn new(
+        store: Arc<VolumeStore>,
+        remover: Arc<HistoryRemover>,
+        warnings: Arc<VolumeWarnings>,
+    ) -> Self {
+        Self {
+            store,
+            remover,
+            warnings,
+            written: Mutex::default(),
         }
     }
 
-    /// Returns the default branch and all other refs of a view.
-    ///
-    /// # Errors
-    /// If the store fails.
-    pub fn ref_table(&self, view: &View) -> VolumeResult<Arc<RefTable>> {
-        let mut cached = lock(&self.refs.table);
-        if let Some((_, table)) = cached.as_ref().filter(|(id, _)| *id == view.state.refs) {
-            return Ok(table.clone());
-        }
-        let stored = view.state.refs(self.source(view))?;
-        let table = Arc::new(RefTable::derive(self.graph(&*view.stage), stored)?);
-        *cached = Some((view.state.refs, table.clone()));
-        Ok(table)
-    }
-
-    /// Returns the node that made a commit in the history of a view.
-    #[must_use]
-    pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
-        let id = HeadAncestry::new(self.repo.clone(), &view.heads)
-            .record_commit(stamp.dot())
-            .ok()??;
-        let head = derive::read_head(self.source(view), id).ok()?;
-        (head.stamp.dot() == stamp.dot()).then_some(head.node)
+    /// Lists the refs that mirror the heads of a view.
+    fn head_refs(&self, view: &View) -> impl Iterator<Item = (String, Option<Oid>)> {
+        let dir = HEAD_REF_DIRS[usize::from(self.remover.has_purge_in(view))];
+        (view.heads.iter()).map(move |it| (format!("{dir}/{}", it.stamp.branch), Some(it.id)))
     }
 
     /// Writes the heads as git refs. The refs only mirror the journal, which is authoritative.
-    pub(super) fn write_refs(&self, view: &View, before: &View) {
-        let name = |view, head: &HeadInfo| self.head_ref_name(view, head.stamp.branch);
-        let mut edits: RefEdits = before
-            .heads
-            .iter()
-            .map(|it| (name(before, it), None))
-            .collect();
-        edits.extend(view.heads.iter().map(|it| (name(view, it), Some(it.id))));
+    pub(super) fn write_heads(&self, view: &View, before: &View) {
+        let old = self.head_refs(before).map(|(name, _)| (name, None));
+        let edits: RefEdits = old.chain(self.head_refs(view)).collect();
         // The old refs go last, so that the files always reach every commit.
         let (removals, writes): (RefEdits, RefEdits) =
             edits.into_iter().partition(|it| it.1.is_none());
         for (name, to) in writes.iter().chain(&removals) {
-            if let Err(error) = self.repo.set_ref(name, to.as_ref()) {
+            if let Err(error) = self.store.repo.set_ref(name, to.as_ref()) {
                 tracing::warn!(%error, name, "cannot write or delete a ref");
             }
         }
     }
 
-    /// Compares all ref files with the view, and corrects them.
-    pub(super) fn rewrite_ref_files(&self, view: &View) -> VolumeResult<()> {
-        let mut written = lock(&self.refs.written);
+    /// Makes sure that no file names a commit that a prune is about to delete, or that has lost
+    /// content. `tips` are the exported commits of the heads.
+    pub(super) fn settle(
+        &self,
+        view: &View,
+        tips: &[Oid],
+        stays: impl Fn(&Oid) -> bool,
+    ) -> VolumeResult<()> {
+        let (repo, mut written) = (&*self.store.repo, lock(&self.written));
         *written = None;
-        *written = Some(self.write_ref_files(view, None)?);
-        Ok(())
-    }
-
-    /// Forgets the ancestry of commits, after a prune.
-    pub(super) fn forget_commit_graph(&self) {
-        self.refs.graph.clear();
+        let table = written.insert(self.write_ref_files(view, None)?);
+        if let Some(shown) = repo.get_ref(&table.default)
+            && !(stays(&shown) && self.store.graph(repo).range(&[shown], tips)?.is_empty())
+        {
+            repo.set_ref(&table.default, tips.first())?;
+        }
+        // Ref files are otherwise never synced.
+        Ok(rustix::fs::syncfs(File::open(repo.path())?).map_err(std::io::Error::from)?)
     }
 
     /// Brings the ref files up to date, or reports in `cellfs status` why that failed.
-    pub(super) fn project_refs(&self, view: &View) {
-        let mut written = lock(&self.refs.written);
+    pub(super) fn update(&self, view: &View) {
+        let mut written = lock(&self.written);
         let result = self.write_ref_files(view, written.take());
-        self.warn_about_refs(result.as_ref().err());
-        *written = result.ok();
-    }
-
-    /// Points the file of the default branch at a commit.
-    pub(super) fn write_default_ref(&self, view: &View, commit: Oid) -> VolumeResult<()> {
-        let result = self
-            .repo
-            .set_ref(&self.ref_table(view)?.default, Some(&commit));
         let warning = result.as_ref().err().map(|cause| {
-            format!(
-                "git clients cannot fetch the default branch until its ref is writable: {cause}"
-            )
-        });
-        self.set_warning("default ref", warning);
-        Ok(result?)
-    }
-
-    fn warn_about_refs(&self, cause: Option<&super::VolumeError>) {
-        let warning = cause.map(|cause| {
             format!(
                 "git clients may see outdated refs, because the refs cannot be written: {cause}. \
                  The node tries again at the next git request"
             )
         });
-        self.set_warning("refs", warning);
+        self.warnings.set("refs", warning);
+        *written = result.ok();
+    }
+
+    /// Points the file of the default branch at a commit.
+    pub(super) fn write_default(&self, view: &View, commit: Oid) -> VolumeResult<()> {
+        let branch = &self.store.ref_table(view)?.default;
+        let result = self.store.repo.set_ref(branch, Some(&commit));
+        let warning = result.as_ref().err().map(|cause| {
+            format!(
+                "git clients cannot fetch the default branch until its ref is writable: {cause}"
+            )
+        });
+        self.warnings.set("default ref", warning);
+        Ok(result?)
     }
 
     fn write_ref_files(
@@ -134,7 +122,7 @@ impl Volume {
         view: &View,
         before: Option<Arc<RefTable>>,
     ) -> VolumeResult<Arc<RefTable>> {
-        let table = self.ref_table(view)?;
+        let table = self.store.ref_table(view)?;
         let edits = match before {
             Some(before) if Arc::ptr_eq(&before, &table) => return Ok(table),
             Some(before) => edits_between(&before, &table),
@@ -145,10 +133,10 @@ impl Volume {
             edits.into_iter().partition(|(_, to)| to.is_none());
         let mut result = Ok(());
         for (name, to) in removals.iter().chain(&writes) {
-            let outcome = self.repo.set_ref(name, to.as_ref());
+            let outcome = self.store.repo.set_ref(name, to.as_ref());
             result = result.and(outcome);
         }
-        self.repo.set_head(&table.default)?;
+        self.store.repo.set_head(&table.default)?;
         result?;
         Ok(table)
     }
@@ -156,21 +144,15 @@ impl Volume {
     /// Ref files are not synced, so after a crash any file may be damaged, lost or outdated.
     fn edits_from_disk(&self, view: &View, table: &RefTable) -> VolumeResult<RefEdits> {
         let mut edits = RefEdits::new();
-        for (name, id) in self.repo.refs()? {
+        for (name, id) in self.store.repo.refs()? {
             match id {
-                Some(id) if name == table.default && self.repo.has(&id)? => {}
+                Some(id) if name == table.default && self.store.repo.has(&id)? => {}
                 _ => drop(edits.insert(name, None)),
             }
         }
-        for head in view.heads.iter() {
-            edits.insert(self.head_ref_name(view, head.stamp.branch), Some(head.id));
-        }
-        edits.extend(
-            table
-                .visible
-                .iter()
-                .map(|(name, entry)| (name.clone(), Some(entry.to))),
-        );
+        edits.extend(self.head_refs(view));
+        let visible = table.visible.iter();
+        edits.extend(visible.map(|(name, entry)| (name.clone(), Some(entry.to))));
         Ok(edits)
     }
 }

@@ -45,14 +45,11 @@ impl Volume {
                 _ => true,
             };
         let mut records = Vec::new();
-        self.visit_changed_records(Some(base), view, &mut |_, row| {
-            let record = row.last().copied().flatten();
-            records.extend(
-                record
-                    .filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)))
-                    .cloned(),
-            );
-        })?;
+        self.store
+            .visit_changed_records(Some(base), view, |_, _, record| {
+                let joined = record.filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)));
+                records.extend(joined.cloned());
+            })?;
         let mut plan = self.begin_separation(view);
         for record in &records {
             for (written, moved) in writes_and_moves(record).filter(meets_here) {
@@ -105,20 +102,19 @@ impl Volume {
             return Ok(None);
         }
         let mut table = self.lock();
-        table.counters.observe_heads(&view.heads);
-        let stamp = table.counters.peek_stamp(clock::now_ms());
-        table.counters.consume_stamp(stamp);
+        let (stamp, births) = table.counters.take_stamp(&view.heads, clock::now_ms());
         let request = CommitRequest {
             stamp,
-            births: table.counters.births,
+            births,
             changes,
             message: "keep a moved file and the file written at its old name\n",
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
         let stage = MemoryStore::over(view.stage.clone());
-        let prepared = chain::prepare_commit(&self.commit_context(), view, &stage, &request)?;
-        chain::make_durable(&self.commit_context(), view, &stage, prepared, reach).map(Some)
+        let context = self.store.commit_context();
+        let prepared = chain::prepare_commit(&context, view, &stage, &request)?;
+        chain::make_durable(&context, view, &stage, prepared, reach).map(Some)
     }
 
     /// Returns the chunks of the large file with this manifest, in file order.

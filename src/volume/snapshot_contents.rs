@@ -12,10 +12,9 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::model::evidence::SnapshotSpan;
-use crate::model::record::gaps::KeptSnapshot;
-use crate::model::record::model::Record;
+use crate::model::record::removal::KeptSnapshot;
 use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, commit, trie};
+use crate::model::record::{RecordResult, RecordStore, commit};
 use crate::storage::chunk::Sha256;
 
 /// A version of a large file in a snapshot.
@@ -64,10 +63,8 @@ impl SnapshotContents {
                     continue;
                 }
                 let commit = commit::decode(src.objs, id)?;
-                let roots = [before.ids, commit.state.ids];
-                trie::visit_differing(src, &roots, &mut |file, row: &[Option<&Record>]| {
-                    let record = row.last().copied().flatten();
-                    let had = large_contents(volume, src.objs, row.first().copied().flatten())?;
+                src.visit_changed([before.ids, commit.state.ids], |file, old, record| {
+                    let had = large_contents(volume, src.objs, old)?;
                     let has = large_contents(volume, src.objs, record)?;
                     for content in had.difference(&has) {
                         let span = open

@@ -21,7 +21,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
     }
     if let Some(d) = &found.damage {
         tracing::error!(volume = %volume.name(), "{d}");
-        volume.set_journal_damage(d.to_string());
+        volume.journal_damage.get_or_init(|| d.to_string());
     }
     let mut left = PreviousRunState {
         refs: head_refs(volume),
@@ -37,7 +37,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
     }
     let (done, numbers) = match replay_previous_run(
         volume,
-        &volume.commit_context(),
+        &volume.store.commit_context(),
         &left,
         &recovery_store_fn(volume),
     ) {
@@ -54,7 +54,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         table.view = done.view.clone();
         table.last_committed = done.committed;
     }
-    volume.gaps()?;
+    volume.removals()?;
     match finish(volume, &left, done.recovered_files) {
         Err(e) if e.is_full() && left.recovered.damage.is_none() => {
             tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");

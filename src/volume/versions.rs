@@ -4,7 +4,8 @@
 //! in memory. The first update reads every record commit, and later updates only the new commits.
 //! Before a prune removes commits, the file `lifetimes` saves what they tell.
 //!
-//! Invariant: after an error the index has gaps and must be discarded. Threads: any that may block.
+//! Invariant: after an error the index is incomplete and must be discarded. Threads: any that may
+//! block.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::model::record::commit::RecordCommit;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
 use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
+use crate::model::record::{RecordResult, RecordStore, git_commit};
 use crate::storage::chunk::{Sha256, manifest};
 use crate::storage::git::closure;
 use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
@@ -39,13 +40,13 @@ use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 /// Cache size for trie nodes during an update.
 const NODES_BYTES_MAX: usize = 4 << 20;
 const LIFETIMES_FILE: &str = "lifetimes";
-const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::GAPS);
+const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
 
 /// The history of one piece of content.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ContentHistory {
     /// The manifest heads under which records have the content.
-    #[serde(with = "crate::model::record::gaps::oid_list")]
+    #[serde(with = "crate::model::record::removal::oid_list")]
     pub heads: BTreeSet<Oid>,
     /// The lifetime of the content in each file.
     pub files: BTreeMap<FileId, VersionLifetime>,
@@ -96,8 +97,8 @@ pub struct RefContents {
 #[derive(Debug, Default)]
 pub struct VersionIndex {
     view: Option<View>,
-    /// The repository's count of removals when the index began.
-    removals: u64,
+    /// The repository's count of prunes when the index began.
+    prunes: u64,
     contents: HashMap<Sha256, ContentHistory>,
     deleted_files: HashMap<FileId, Arc<DeletedFile>>,
     /// The lifetimes of the values of branches and tags.
@@ -134,6 +135,28 @@ pub(super) fn large_contents(
     Ok(found)
 }
 
+/// Visits the large content of the files that differ between two views: first the content in
+/// `before` with `false`, then the content in `view` with `true`.
+pub(super) fn visit_large_contents(
+    volume: &Volume,
+    before: Option<&View>,
+    view: &View,
+    visit: &mut dyn FnMut(FileId, (Sha256, Option<Oid>), bool),
+) -> VolumeResult<()> {
+    let mut result = Ok(());
+    volume
+        .store
+        .visit_changed_records(before, view, |id, old, new| {
+            for (record, is_in_view) in [(old, false), (new, true)] {
+                match large_contents(volume, &*view.stage, record) {
+                    Ok(found) => found.into_iter().for_each(|it| visit(id, it, is_in_view)),
+                    Err(error) => result = Err(error),
+                }
+            }
+        })?;
+    Ok(result?)
+}
+
 /// Returns the values of a state's refs, each with whether the ref is a branch or tag.
 fn ref_values(src: RecordStore<'_>, state: &RecordState) -> RecordResult<BTreeSet<(Oid, bool)>> {
     let mut found = BTreeSet::new();
@@ -155,15 +178,15 @@ impl VersionIndex {
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn update(&mut self, volume: &Volume, view: &View) -> VolumeResult<()> {
-        if self.view.is_none() || self.removals != volume.repo.removals() {
+        if self.view.is_none() || self.prunes != volume.repo.prune_count() {
             *self = Self::load(volume);
         }
         let before = self.view.replace(view.clone());
         let known = before.as_ref().map(View::seen).unwrap_or_default();
         let cache = TrieCache::new(NODES_BYTES_MAX);
         let src = RecordStore::new(&*view.stage, &cache);
-        let mut queue: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
-        queue.extend(volume.former_heads());
+        let mut queue = view.head_ids();
+        queue.extend(volume.remover.former_heads());
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         let mut pushes = BTreeSet::new();
         while let Some(id) = queue.pop() {
@@ -190,21 +213,26 @@ impl VersionIndex {
                 });
             }
         }
-        volume.visit_large_contents(before.as_ref(), view, &mut |id, content, is_current| {
-            self.lifetime_mut(id, content).is_current = is_current;
-        })?;
-        let gaps = volume.gaps()?;
+        visit_large_contents(
+            volume,
+            before.as_ref(),
+            view,
+            &mut |id, content, is_current| {
+                self.lifetime_mut(id, content).is_current = is_current;
+            },
+        )?;
+        let removals = volume.removals()?;
         for lifetime in (self
             .contents
             .values_mut()
             .flat_map(|it| it.files.values_mut()))
-        .filter(|_| !gaps.points.is_empty())
+        .filter(|_| !removals.points.is_empty())
         {
             // This node was away during the cut, and never gets the commit that removed the version.
             let stand_ins: Option<Vec<_>> = lifetime
                 .written
                 .iter()
-                .map(|it| gaps.stand_in(it.dot()))
+                .map(|it| removals.stand_in(it.dot()))
                 .collect();
             if let Some(points) =
                 stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
@@ -215,7 +243,7 @@ impl VersionIndex {
             }
         }
         // A node that joined after the cut knows these versions from nowhere else.
-        for version in self.snapshots.update(volume, src, &gaps.snapshots())? {
+        for version in self.snapshots.update(volume, src, &removals.snapshots())? {
             let lifetime = self.lifetime_mut(version.file, version.content);
             if lifetime.written.is_empty() && lifetime.removed.is_empty() {
                 lifetime.written.push(version.stamp);
@@ -259,7 +287,7 @@ impl VersionIndex {
             is_in_use: false,
             lacks_successor: false,
             is_purged: matches!(
-                volume.check_large_not_purged(sha256),
+                volume.remover.check_large_not_purged(sha256),
                 Err(VolumeError::Purged)
             ),
         }
@@ -270,7 +298,7 @@ impl VersionIndex {
     /// # Errors
     /// Fails if the repository cannot be read.
     pub fn current_ref_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
-        let refs = volume.ref_table(&volume.view())?;
+        let refs = volume.store.ref_table(&volume.view())?;
         let tips = refs.visible.values().map(|it| it.to).collect();
         self.current_refs.set_tips(&volume.repo, tips)?;
         Ok(self.current_refs.all_files(&volume.repo)?.clone())
@@ -282,7 +310,7 @@ impl VersionIndex {
     /// Fails if the repository cannot be read.
     pub fn ref_tip_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
         let mut trees = HashSet::new();
-        for value in volume.ref_table(&volume.view())?.visible.values() {
+        for value in volume.store.ref_table(&volume.view())?.visible.values() {
             trees.insert(match closure::peeled_commit(&*volume.repo, value.to) {
                 Ok(Some(commit)) => git_commit::read(&*volume.repo, &commit)?.tree,
                 // The walk handles a tag of a tree or a blob, which may be purged.
@@ -296,9 +324,9 @@ impl VersionIndex {
 
     /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.
     fn load(volume: &Volume) -> Self {
-        let removals = volume.repo.removals();
+        let prunes = volume.repo.prune_count();
         let saved: Vec<([u8; 32], ContentHistory)> =
-            LIFETIMES_FORMAT.read_or_default(&volume.dir.join(LIFETIMES_FILE));
+            LIFETIMES_FORMAT.read_or_default(&volume.dir().join(LIFETIMES_FILE));
         let mut contents = HashMap::new();
         for (sha256, mut history) in saved {
             // A prune keeps the manifests of all content that the node stores.
@@ -316,7 +344,7 @@ impl VersionIndex {
         }
         Self {
             contents,
-            removals,
+            prunes,
             ..Self::default()
         }
     }
@@ -341,7 +369,7 @@ impl VersionIndex {
             .iter()
             .map(|(sha256, it)| (sha256.0, it))
             .collect();
-        Ok(LIFETIMES_FORMAT.write(&volume.dir.join(LIFETIMES_FILE), &all)?)
+        Ok(LIFETIMES_FORMAT.write(&volume.dir().join(LIFETIMES_FILE), &all)?)
     }
 
     fn lifetime_mut(
@@ -363,18 +391,17 @@ impl VersionIndex {
     ) -> RecordResult<()> {
         let stamp = commit.head.stamp;
         for parent in parents {
-            let roots = [parent.ids, commit.state.ids];
-            trie::visit_differing(src, &roots, &mut |id, row: &[Option<&Record>]| {
+            src.visit_changed([parent.ids, commit.state.ids], |id, old, now| {
                 keep_earliest(&mut self.first_file_change, stamp);
-                let before = large_contents(volume, src.objs, row.first().copied().flatten())?;
-                let after = large_contents(volume, src.objs, row.last().copied().flatten())?;
+                let before = large_contents(volume, src.objs, old)?;
+                let after = large_contents(volume, src.objs, now)?;
                 for content in after.difference(&before) {
                     self.lifetime_mut(id, *content).written.push(stamp);
                 }
                 for content in before.difference(&after) {
                     self.lifetime_mut(id, *content).removed.push(stamp);
                 }
-                if let [Some(record), now] = row
+                if let Some(record) = old
                     && !before.is_empty()
                     && now.is_none_or(|it| it.name_entry().is_none())
                     && self
@@ -437,7 +464,7 @@ impl VersionIndex {
     }
 
     /// Returns the commits that removed a version of a file or a value of a ref.
-    pub fn removals(&self) -> impl Iterator<Item = &Stamp> {
+    pub fn removing_commits(&self) -> impl Iterator<Item = &Stamp> {
         let files = self.contents.values().flat_map(|it| it.files.values());
         (files.chain(self.ref_values.values())).flat_map(|it| &it.removed)
     }
@@ -460,7 +487,14 @@ impl VersionIndex {
     ) -> VolumeResult<RefContents> {
         let mut tips = HashSet::new();
         if let Some(view) = &self.view {
-            tips.extend(volume.ref_table(view)?.visible.values().map(|it| it.to));
+            tips.extend(
+                volume
+                    .store
+                    .ref_table(view)?
+                    .visible
+                    .values()
+                    .map(|it| it.to),
+            );
         }
         self.current_refs.set_tips(&volume.repo, tips)?;
         // Most former values are ancestors of current values, and need no walk of their own.
@@ -473,27 +507,5 @@ impl VersionIndex {
             current: self.current_refs.all_files(&volume.repo)?.clone(),
             former: self.former_refs.all_files(&volume.repo)?.clone(),
         })
-    }
-}
-
-impl Volume {
-    /// Visits the large content of the files that differ between two views: first the content in
-    /// `before` with `false`, then the content in `view` with `true`.
-    pub(super) fn visit_large_contents(
-        &self,
-        before: Option<&View>,
-        view: &View,
-        visit: &mut dyn FnMut(FileId, (Sha256, Option<Oid>), bool),
-    ) -> VolumeResult<()> {
-        let mut result = Ok(());
-        self.visit_changed_records(before, view, &mut |id, row| {
-            for (record, is_in_view) in row.iter().zip([false, true]) {
-                match large_contents(self, &*view.stage, *record) {
-                    Ok(found) => found.into_iter().for_each(|it| visit(id, it, is_in_view)),
-                    Err(error) => result = Err(error),
-                }
-            }
-        })?;
-        Ok(result?)
     }
 }

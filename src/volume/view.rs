@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::commit::{UnrecordedCommit, join_seen};
+use crate::model::record::commit::{UnrecordedCommit, has_seen, join_seen};
 use crate::model::record::state::RecordState;
 use crate::storage::git::objects::MemoryStore;
 
@@ -27,6 +27,14 @@ pub struct HeadInfo {
     pub state: RecordState,
 }
 
+impl HeadInfo {
+    /// Returns whether the commit `dot` is the head or one of its ancestors.
+    #[must_use]
+    pub fn has_seen(&self, dot: Dot) -> bool {
+        has_seen(&self.seen, dot)
+    }
+}
+
 /// The merged state of a frontier. A pure function of `heads`.
 #[derive(Debug, Clone)]
 pub struct View {
@@ -44,6 +52,17 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the record commits of the heads.
+    #[must_use]
+    pub fn head_ids(&self) -> Vec<Oid> {
+        self.heads.iter().map(|head| head.id).collect()
+    }
+
+    /// Lists the content commits of the heads.
+    pub fn contents(&self) -> impl Iterator<Item = Oid> {
+        self.heads.iter().filter_map(|head| head.content)
+    }
+
     /// Returns the dots of the heads. A view that contains these dots contains this view.
     #[must_use]
     pub fn head_dots(&self) -> Vec<Dot> {

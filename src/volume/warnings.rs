@@ -5,19 +5,28 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use super::Volume;
+use crate::base::id::VolumeName;
 use crate::base::sync::lock;
 
 /// The current warning of each topic.
-pub(super) type WarningTable = Mutex<BTreeMap<&'static str, String>>;
+#[derive(Debug)]
+pub struct VolumeWarnings {
+    volume: VolumeName,
+    by_topic: Mutex<BTreeMap<&'static str, String>>,
+}
 
-impl Volume {
+impl VolumeWarnings {
+    pub(super) fn new(volume: VolumeName) -> Self {
+        let by_topic = Mutex::default();
+        Self { volume, by_topic }
+    }
+
     /// Sets the warning of `topic`, or clears it with `None`. A changed text is also logged.
-    pub fn set_warning(&self, topic: &'static str, text: Option<String>) {
-        let mut table = lock(&self.warnings);
+    pub fn set(&self, topic: &'static str, text: Option<String>) {
+        let mut table = lock(&self.by_topic);
         match text {
             Some(text) if table.get(topic) != Some(&text) => {
-                tracing::warn!(volume = %self.name, "{text}");
+                tracing::warn!(volume = %self.volume, "{text}");
                 table.insert(topic, text);
             }
             Some(_) => {}
@@ -27,15 +36,15 @@ impl Volume {
 
     /// Returns whether `topic` has a warning.
     #[must_use]
-    pub fn has_warning(&self, topic: &str) -> bool {
-        lock(&self.warnings).contains_key(topic)
+    pub fn has(&self, topic: &str) -> bool {
+        lock(&self.by_topic).contains_key(topic)
     }
 
     /// Returns the current warnings, each prefixed with the volume's name.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let table = lock(&self.warnings);
-        let line = |text| format!("volume {}: {text}", self.name);
+    pub fn lines(&self) -> Vec<String> {
+        let table = lock(&self.by_topic);
+        let line = |text| format!("volume {}: {text}", self.volume);
         table.values().map(line).collect()
     }
 }

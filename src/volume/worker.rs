@@ -7,20 +7,20 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
-use super::chain;
+use super::chain::{self, JournalCoverage, PreparedCommit};
 use super::commit::{self, CommitBatch, CommitScope, WriteBase};
 use super::inode::InodeNumber;
 use super::inode_table::CacheInvalidation;
 use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
 use super::view::View;
+use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::clock;
-use crate::base::id::{FileId, Oid};
+use crate::base::id::Oid;
 use crate::base::metrics::{OperationLabel, OperationTimer};
-use crate::base::stamp::Dot;
 use crate::model::record::model::FileKind;
-use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::objects::{MemoryStore, ObjectStore};
 use crate::storage::git::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
 
 /// Polling interval for files that stay open.
@@ -75,9 +75,8 @@ pub(super) struct VolumeWorker<'a> {
     /// Time of the last poll of passthrough files.
     passthrough_polled_at: Instant,
     pub(super) prehash: PrehashThread,
-    /// Files from the last push, to check for git-lfs pointers.
-    pub(super) pushed: Vec<(FileId, Dot, Oid)>,
-    pub(super) pushes: super::push::state::PushState,
+    /// When a fetch last caused a checkpoint commit.
+    pub(super) last_checkpoint: Option<Instant>,
 }
 
 /// Runs the worker until a stop request arrives or the channel closes.
@@ -94,13 +93,12 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         busy: Duration::ZERO,
         passthrough_polled_at: Instant::now(),
         prehash: PrehashThread::default(),
-        pushed: Vec::new(),
-        pushes: super::push::state::PushState::load(volume),
+        last_checkpoint: None,
     };
     let mut next: Option<WorkerRequest> = None;
     let mut checked_at = Instant::now();
     loop {
-        volume.observe_arrivals();
+        volume.store.observe_arrivals();
         let work = match next.take() {
             Some(work) => Ok(work),
             // A steady stream of requests never lets the timeout fire, but open files still need
@@ -145,7 +143,9 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                         Err(_) => break,
                     }
                 }
-                let done = w.admit_heads(&all).and_then(|()| volume.gaps().map(drop));
+                let done = w
+                    .admit_heads(&all)
+                    .and_then(|()| volume.removals().map(drop));
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
@@ -158,20 +158,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                     reply_to(&r, answer);
                 }
             }
-            Ok(WorkerRequest::Cover(heads, reply)) => reply_to(&reply, w.cover(&heads)),
-            Ok(WorkerRequest::PublishMain(reply)) => reply_to(&reply, w.publish_main()),
-            Ok(WorkerRequest::Push(updates, atomic, reply)) => {
-                let _timer = OperationTimer::start(OperationLabel::Volume("push"));
-                reply_to(&reply, w.push(&updates, atomic));
-                if let Err(e) = w.promote_lfs_pointers() {
-                    tracing::warn!(volume = %volume.name(), error = %e, "cannot convert pushed git-lfs pointers to large files");
-                }
-            }
             Ok(WorkerRequest::Run(job)) => job(&mut w),
-            Ok(WorkerRequest::Flush(reply)) => {
-                let done = w.commit(true).and_then(|()| w.flush_held());
-                reply_to(&reply, done);
-            }
             Ok(WorkerRequest::Stop(reply)) => {
                 w.prehash.cancel();
                 let done = w.commit(true).and_then(|()| w.flush_held());
@@ -187,25 +174,16 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     }
 }
 
-fn reply_to<T>(to: &std::sync::mpsc::SyncSender<VolumeResult<T>>, answer: VolumeResult<T>) {
+pub(super) fn reply_to<T>(
+    to: &std::sync::mpsc::SyncSender<VolumeResult<T>>,
+    answer: VolumeResult<T>,
+) {
     if to.try_send(answer).is_err() {
         tracing::debug!("dropping a reply: the caller stopped waiting");
     }
 }
 
 impl VolumeWorker<'_> {
-    /// Commits the changes that are due. With `all`, also commits open and waiting files.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error.
-    pub(super) fn commit(&mut self, all: bool) -> VolumeResult<()> {
-        if !all {
-            return self.commit_scope(CommitScope::Closed);
-        }
-        self.volume.lock().waiting.end_all(clock::now_ms());
-        self.commit_open_files()
-    }
-
     /// Commits all changes, except for files that wait for a rename to a local name.
     pub(super) fn commit_open_files(&mut self) -> VolumeResult<()> {
         self.commit_scope(CommitScope::All)
@@ -289,15 +267,20 @@ impl VolumeWorker<'_> {
             self.volume.store_content(stage, what, data, prehashed)
         };
         let pin = |blobs: &_| self.volume.rebind_to_committed(blobs);
-        let mut done =
-            match commit::write_batch(&self.volume.commit_context(), &base, &batch, &keep, &pin) {
-                Ok(done) => done,
-                Err(e) => {
-                    self.failed = Some(batch);
-                    self.volume.set_commit_error(Some(e.to_string()));
-                    return Err(e);
-                }
-            };
+        let mut done = match commit::write_batch(
+            &self.volume.store.commit_context(),
+            &base,
+            &batch,
+            &keep,
+            &pin,
+        ) {
+            Ok(done) => done,
+            Err(e) => {
+                self.failed = Some(batch);
+                self.volume.set_commit_error(Some(e.to_string()));
+                return Err(e);
+            }
+        };
         self.volume.set_commit_error(None);
         let now = Instant::now();
         let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
@@ -315,25 +298,26 @@ impl VolumeWorker<'_> {
         {
             let mut table = self.volume.lock();
             commit::mark_committed(&mut table, &batch, &done);
-            compare = batch.detached() || done.contested || !table.stale.is_empty();
+            compare = batch.detached || done.contested || !table.stale.is_empty();
             if compare {
-                let views = (&base, &done.view);
+                let views = (&base, &done.durable.view);
                 self.volume
                     .reconcile_views(&mut table, views, ChangeOrigin::Mounts, &mut stale)?;
             }
         }
-        let pack = done.pack.take();
+        let pack = done.durable.pack.take();
         self.volume
             .listener
-            .committed(self.volume.name(), &done.head, pack);
-        if !stale.is_empty() {
-            self.volume.invalidate_mounts(None, stale);
-        }
-        self.volume.trim_journal(&done.view);
+            .committed(self.volume.name(), &done.durable.head, pack);
+        self.volume.invalidate_mounts(None, stale);
+        self.trim_journal(&done.durable.view);
         if compare
-            && let Some(fixed) = or_warn(self.volume.separate_after_commit(&batch, &done.view))
+            && let Some(fixed) = or_warn(
+                self.volume
+                    .separate_after_commit(&batch, &done.durable.view),
+            )
         {
-            self.show_separation(&done.view, fixed)?;
+            self.show_commit(fixed)?;
         }
         self.repack_if_needed();
         Ok(())
@@ -388,17 +372,18 @@ impl VolumeWorker<'_> {
         self.commit_prehashed()?;
         let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
         let base = self.volume.view();
-        if self.admit_across_gaps(ids)? {
+        if self.volume.remover.admit_heads(self, ids)? {
             let view = self.volume.view();
             let fixed = or_warn(self.volume.separate_after_merge(&base, &view));
-            return fixed.map_or(Ok(()), |fixed| self.show_separation(&view, fixed));
+            return fixed.map_or(Ok(()), |fixed| self.show_commit(fixed));
         }
-        let Some(view) = chain::admit_heads(&self.volume.commit_context(), &base, ids)? else {
+        let Some(view) = chain::admit_heads(&self.volume.store.commit_context(), &base, ids)?
+        else {
             return Ok(());
         };
         self.admitted.get_or_insert_with(Instant::now);
         if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view)) {
-            return self.show_separation(&base, fixed);
+            return self.show_commit(fixed);
         }
         let mut stale = Vec::new();
         {
@@ -407,9 +392,7 @@ impl VolumeWorker<'_> {
             table.view = view.clone();
             self.reconcile_all(&mut table, &base, &view, &mut stale)?;
         }
-        if !stale.is_empty() {
-            self.volume.invalidate_mounts(None, stale);
-        }
+        self.volume.invalidate_mounts(None, stale);
         self.repack_if_needed();
         Ok(())
     }
@@ -462,52 +445,6 @@ impl VolumeWorker<'_> {
             || self.admitted.is_some_and(|t| t.elapsed() > FLUSH_AFTER)
     }
 
-    /// Runs [`Self::flush_held`] and returns whether the flush succeeded. A failed flush is retried
-    /// later.
-    pub(super) fn flush_held_or_warn(&mut self) -> bool {
-        if self
-            .flush_failed_at
-            .is_some_and(|t| t.elapsed() < RETRY_AFTER)
-        {
-            return false;
-        }
-        let done = self.flush_held();
-        if let Err(e) = &done {
-            tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
-            self.volume.set_commit_error(Some(e.to_string()));
-        } else if self.flush_failed_at.is_some() {
-            self.volume.set_commit_error(None);
-        }
-        self.flush_failed_at = done.is_err().then(Instant::now);
-        done.is_ok()
-    }
-
-    /// Syncs admitted heads, writes journal-only objects to a pack, and updates the git refs.
-    pub(super) fn flush_held(&mut self) -> VolumeResult<()> {
-        self.sync_admitted();
-        self.volume.repo().flush_held()?;
-        if self.volume.is_waiting_for_space() {
-            return Ok(());
-        }
-        let view = self.volume.view();
-        if view.heads != self.projected.heads {
-            self.volume.write_refs(&view, &self.projected);
-            self.volume.project_refs(&view);
-            self.projected = view;
-        }
-        Ok(())
-    }
-
-    /// See [`Volume::cover`].
-    fn cover(&mut self, heads: &[Oid]) -> VolumeResult<()> {
-        self.commit(false)?;
-        let view = self.volume.view();
-        if view.heads.iter().any(|h| heads.contains(&h.id)) {
-            self.checkpoint(&view)?;
-        }
-        Ok(())
-    }
-
     /// Starts a background repack if there are too many packs, or too many versions without deltas.
     pub(super) fn repack_if_needed(&mut self) {
         self.uncounted += 1;
@@ -556,19 +493,94 @@ impl VolumeWorker<'_> {
             .reconcile_views(table, (from, to), ChangeOrigin::Elsewhere, stale)
     }
 
-    /// Moves the table from `base` to a commit that separates two documents, and announces it.
-    fn show_separation(&self, base: &View, fixed: chain::DurableCommit) -> VolumeResult<()> {
-        let mut stale = Vec::new();
-        let mut table = self.volume.lock();
-        table.last_committed = Some(fixed.record);
-        table.view = fixed.view.clone();
-        let shown = self.reconcile_all(&mut table, base, &fixed.view, &mut stale);
+    /// Makes a durable commit the view, and announces the commit.
+    fn show_commit(&self, new: chain::DurableCommit) -> VolumeResult<()> {
+        let (volume, mut stale) = (self.volume, Vec::new());
+        let mut table = volume.lock();
+        table.last_committed = Some(new.record);
+        let before = std::mem::replace(&mut table.view, new.view.clone());
+        let shown = match before.state == new.view.state {
+            true => Ok(()),
+            false => self.reconcile_all(&mut table, &before, &new.view, &mut stale),
+        };
         drop(table);
-        self.volume
+        volume
             .listener
-            .committed(self.volume.name(), &fixed.head, fixed.pack);
-        self.volume.invalidate_mounts(None, stale);
+            .committed(volume.name(), &new.head, new.pack);
+        volume.invalidate_mounts(None, stale);
         shown
+    }
+}
+
+impl CommitWriter for VolumeWorker<'_> {
+    fn commit(&mut self, all: bool) -> VolumeResult<()> {
+        if !all {
+            return self.commit_scope(CommitScope::Closed);
+        }
+        self.volume.lock().waiting.end_all(clock::now_ms());
+        self.commit_open_files()
+    }
+
+    fn may_commit(&self) -> bool {
+        self.volume.require_commits().is_ok()
+    }
+
+    fn has_uncommitted_writes(&self) -> bool {
+        self.volume.dirty() > 0
+    }
+
+    fn next_commit(&self, base: &View) -> PreparedCommit {
+        let (stamp, births) = self
+            .volume
+            .lock()
+            .counters
+            .take_stamp(&base.heads, clock::now_ms());
+        PreparedCommit::checkpoint(base, stamp, births)
+    }
+
+    fn install(
+        &mut self,
+        base: &View,
+        stage: &MemoryStore,
+        new: PreparedCommit,
+    ) -> VolumeResult<()> {
+        self.volume.require_commits()?;
+        let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
+        let context = self.volume.store.commit_context();
+        self.show_commit(chain::make_durable(&context, base, stage, new, coverage)?)
+    }
+
+    fn flush_held(&mut self) -> VolumeResult<()> {
+        self.sync_admitted();
+        self.volume.repo().flush_held()?;
+        if self.volume.is_waiting_for_space() {
+            return Ok(());
+        }
+        let view = self.volume.view();
+        if view.heads != self.projected.heads {
+            self.volume.ref_files.write_heads(&view, &self.projected);
+            self.volume.ref_files.update(&view);
+            self.projected = view;
+        }
+        Ok(())
+    }
+
+    fn flush_held_or_warn(&mut self) -> bool {
+        if self
+            .flush_failed_at
+            .is_some_and(|t| t.elapsed() < RETRY_AFTER)
+        {
+            return false;
+        }
+        let done = self.flush_held();
+        if let Err(e) = &done {
+            tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
+            self.volume.set_commit_error(Some(e.to_string()));
+        } else if self.flush_failed_at.is_some() {
+            self.volume.set_commit_error(None);
+        }
+        self.flush_failed_at = done.is_err().then(Instant::now);
+        done.is_ok()
     }
 }
 

@@ -74,11 +74,15 @@ impl PathReader {
         let mut filter = None;
         if visibility == PathVisibility::Clone {
             if let Some(commit) = snapshot.plain_commit()
-                && !volume.unexported_objects(vec![commit])?.is_empty()
+                && !volume.export().unexported_objects(vec![commit])?.is_empty()
             {
                 return Err(HistoryError::NoSpec(at.unwrap_or_default().to_owned()).into());
             }
-            filter = Some(volume.clone_filter(&view, &snapshot.content_commits()?)?);
+            filter = Some(
+                volume
+                    .export()
+                    .clone_filter(&view, &snapshot.content_commits()?)?,
+            );
         }
         Ok(Self {
             view,

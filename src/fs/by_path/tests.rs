@@ -9,6 +9,7 @@ use crate::base::id::NodeId;
 use crate::base::precondition::RequestConditions;
 use crate::fs::{CallerCredentials, VolumeFs};
 use crate::model::history::VolumeHistory;
+use crate::volume::VolumeStart;
 use crate::volume::inode::ROOT_INO;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener, Volume};
@@ -76,7 +77,14 @@ impl TestVolume {
             name: "n1".into(),
         };
         let at = dir.path().join("volume");
-        let volume = Volume::open_with_threshold(&at, name, author, Arc::new(Unheard), 4 << 20);
+        let volume = Volume::open(
+            &at,
+            name,
+            author,
+            Arc::new(Unheard),
+            4 << 20,
+            VolumeStart::Recover,
+        );
         let volume = Self(volume.unwrap(), dir);
         volume.edit(changes).unwrap();
         volume

@@ -160,26 +160,26 @@ struct FullOnce<'a>(&'a Volume, AtomicBool);
 
 impl CommitStorage for FullOnce<'_> {
     fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        CommitStorage::hold(self.0, pack, objects)
+        CommitStorage::hold(self.0.store(), pack, objects)
     }
 
     fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        CommitStorage::flush(self.0, objects)
+        CommitStorage::flush(self.0.store(), objects)
     }
 
     fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
         if matches!(entry, JournalEntry::Committed(_)) && !self.1.swap(true, Ordering::Relaxed) {
             return Err(JournalError::Full.into());
         }
-        self.0.append(entry)
+        self.0.store().append(entry)
     }
 
     fn last(&self) -> u64 {
-        CommitStorage::last(self.0)
+        CommitStorage::last(self.0.store())
     }
 
     fn sync(&self, number: u64) -> VolumeResult<()> {
-        CommitStorage::sync(self.0, number)
+        CommitStorage::sync(self.0.store(), number)
     }
 }
 
@@ -194,7 +194,7 @@ fn commit_is_retried_after_head_record_hits_full_disk() {
     let disk = FullOnce(&v, AtomicBool::new(false));
     let context = CommitContext {
         disk: &disk,
-        ..v.commit_context()
+        ..v.store().commit_context()
     };
     let stamp = {
         let mut table = v.lock();

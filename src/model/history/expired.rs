@@ -8,8 +8,8 @@ use super::snapshot::VolumeSnapshot;
 use super::timeline::HistoryWalk;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::Oid;
-use crate::model::record::gaps::{HistoryGaps, KeptSnapshot};
 use crate::model::record::local_history::LocalHistory;
+use crate::model::record::removal::{HistoryRemovals, KeptSnapshot};
 use crate::storage::git::objects::ObjectStore;
 
 pub(super) fn seconds(ms: u64) -> i64 {
@@ -17,14 +17,17 @@ pub(super) fn seconds(ms: u64) -> i64 {
 }
 
 impl HistoryTip {
-    pub(super) fn gaps(&self) -> HistoryResult<HistoryGaps> {
-        Ok(HistoryGaps::read(&*self.stage, [self.state.refs])?)
+    pub(super) fn removals(&self) -> HistoryResult<HistoryRemovals> {
+        Ok(HistoryRemovals::read(&*self.stage, [self.state.refs])?)
     }
 }
 
 /// Returns the snapshots of the cut and of the local history, latest first.
-fn all_snapshots<'a>(gaps: &'a HistoryGaps, local: &'a LocalHistory) -> Vec<&'a KeptSnapshot> {
-    let all = BTreeSet::from_iter(gaps.snapshots().into_iter().chain(&local.snapshots));
+fn all_snapshots<'a>(
+    removals: &'a HistoryRemovals,
+    local: &'a LocalHistory,
+) -> Vec<&'a KeptSnapshot> {
+    let all = BTreeSet::from_iter(removals.snapshots().into_iter().chain(&local.snapshots));
     all.into_iter().rev().collect()
 }
 
@@ -50,7 +53,7 @@ impl VolumeHistory {
     /// Fails if a note or a commit cannot be read.
     pub fn complete_from(&self, now: &HistoryTip) -> HistoryResult<Option<i64>> {
         let Some(id) = self.local_history().oldest else {
-            let from = now.gaps()?.complete_from(self.repo.commit_times());
+            let from = now.removals()?.complete_from(self.repo.commit_times());
             return Ok(from.map(|it| it.seconds()));
         };
         let oldest = self.load_commit(&id)?;
@@ -81,8 +84,8 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if a commit cannot be read.
     pub fn kept_snapshots(&self, now: &HistoryTip) -> HistoryResult<Vec<Arc<HistoryCommit>>> {
-        let (gaps, local) = (now.gaps()?, self.local_history());
-        let all = all_snapshots(&gaps, &local).into_iter();
+        let (removals, local) = (now.removals()?, self.local_history());
+        let all = all_snapshots(&removals, &local).into_iter();
         let latest = all.filter_map(|it| it.commits.first());
         latest.map(|id| self.load_commit(id)).collect()
     }
@@ -101,8 +104,9 @@ impl VolumeHistory {
         now: &HistoryTip,
         at_ms: u64,
     ) -> HistoryResult<Option<VolumeSnapshot>> {
-        let gaps = now.gaps()?;
-        let Some(cut) = (gaps.complete_from(self.repo.commit_times())).filter(|it| at_ms < it.ms)
+        let removals = now.removals()?;
+        let Some(cut) =
+            (removals.complete_from(self.repo.commit_times())).filter(|it| at_ms < it.ms)
         else {
             return Ok(None);
         };
@@ -117,7 +121,7 @@ impl VolumeHistory {
                 _ => {}
             }
         }
-        let snapshots = all_snapshots(&gaps, &local);
+        let snapshots = all_snapshots(&removals, &local);
         let mut earlier = snapshots.into_iter().filter(|it| it.from_ms <= at_ms);
         if let Some(kept) = earlier.clone().find(|it| at_ms < it.until_ms) {
             return self.merged_snapshot(&kept.commits).map(Some);

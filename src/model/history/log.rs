@@ -2,6 +2,7 @@
 
 use super::{HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::Oid;
+use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::model::merge::view::{MERGE_HEADER, time_of_content};
 use crate::model::record::{git_commit, git_tree};
@@ -52,14 +53,14 @@ impl VolumeHistory {
         path: &VolumePath,
         limit: usize,
     ) -> HistoryResult<Vec<LocalLogEntry>> {
-        let (gaps, mut entries) = (now.gaps()?, Vec::new());
+        let (removals, mut entries) = (now.removals()?, Vec::new());
         let mut walk = self.walk(&self.local_history().tips)?;
         while entries.len() < limit
             && let Some(step) = walk.next()?
         {
             let Some(id) = step
                 .content
-                .filter(|_| gaps.stand_in(step.stamp.dot()).is_some())
+                .filter(|_| removals.stand_in(step.stamp.dot()).is_some())
             else {
                 continue;
             };
@@ -90,14 +91,8 @@ impl VolumeHistory {
         let Some(content) = content else {
             return Ok(None);
         };
-        let (mut id, mut is_tree) = (git_commit::read(&*self.repo, &content)?.tree, true);
-        for name in path.names() {
-            let entry = is_tree.then(|| git_tree::find(&*self.repo, &id, name.as_bytes()));
-            match entry.transpose()?.flatten() {
-                Some(entry) => (id, is_tree) = (entry.id, entry.is_tree()),
-                None => return Ok(None),
-            }
-        }
-        Ok(Some(id))
+        let (tree, names) = (git_commit::read(&*self.repo, &content)?.tree, path.names());
+        let found = git_tree::find_path(&*self.repo, tree, names.iter().map(EntryName::as_bytes))?;
+        Ok(found.map(|(_, id)| id))
     }
 }

@@ -40,7 +40,7 @@ impl VolumeHistory {
     /// Fails if the text is invalid or matches no snapshot.
     pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
         self.repo
-            .read_across_removals(|| self.resolve_spec(now, spec))
+            .read_across_prunes(|| self.resolve_spec(now, spec))
             .map_err(|error| self.blame_cut(now, error))
     }
 

@@ -8,7 +8,7 @@ use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use crate::model::record::draft::DotResolver;
-use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::{RecordResult, commit, git_commit};
 use crate::storage::git::repo::StoredHistory;
 
@@ -152,22 +152,22 @@ impl VolumeHistory {
 pub(super) struct HistoryAncestry<'a> {
     history: &'a VolumeHistory,
     heads: Vec<Oid>,
-    /// The purged blobs, if the history has gaps.
-    gaps: Option<HistoryGaps>,
+    /// The purged blobs, if the history has removals.
+    removals: Option<HistoryRemovals>,
 }
 
 impl<'a> HistoryAncestry<'a> {
     pub(super) fn new(history: &'a VolumeHistory, heads: Vec<Oid>) -> Self {
-        let objects = history.repo.declared_gaps();
-        let has_gaps = !(objects.edges.is_empty() && objects.blobs.is_empty());
-        let gaps = has_gaps.then(|| HistoryGaps {
+        let objects = history.repo.declared_removed();
+        let has_removals = !(objects.edges.is_empty() && objects.blobs.is_empty());
+        let removals = has_removals.then(|| HistoryRemovals {
             objects,
-            ..HistoryGaps::default()
+            ..HistoryRemovals::default()
         });
         Self {
             history,
             heads,
-            gaps,
+            removals,
         }
     }
 
@@ -202,7 +202,7 @@ impl DotResolver for HistoryAncestry<'_> {
         Ok(self.search(dot)?.map(|it| it.0))
     }
 
-    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
-        Ok(self.gaps.as_ref())
+    fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {
+        Ok(self.removals.as_ref())
     }
 }

@@ -364,19 +364,52 @@ fn rename_dir(
     Ok(out)
 }
 
-/// Handles an editor's save-by-rename: writes the content of `from` to `to` and deletes `from`. The
-/// file at `to` keeps the same id.
+/// Returns whether an entry is a regular file with one name, as both files of a save must be.
+#[must_use]
+pub fn is_plain_file(entry: &VisibleEntry) -> bool {
+    entry.kind.posix_kind() == FileKind::File
+        && entry.role == EntryRole::Main
+        && entry.link_records.is_empty()
+        && entry.links == 0
+}
+
+/// Writes new content over `seen`, the entry as the writer saw it. Every write through a mount ends
+/// here, and so does an editor's save, after the [`delete`] of its temporary file.
+///
+/// If the state still shows the entry, the write replaces the entry, and competing versions remain
+/// as conflict copies. If a remote version arrived meanwhile, the write replaces only the versions
+/// seen and is merged with the rest. `fresh_id` is used if the write needs a new file.
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn save_over(
+pub fn write_over(
     ctx: IntentContext<'_>,
-    from: &VisibleEntry,
-    to: &VisibleEntry,
+    (id, seen): (FileId, &VisibleEntry),
+    (kind, blob): TypedBlob,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
-    let mut out = write(ctx, to, (from.kind, from.blob), fresh_id)?;
-    out.extend(delete_in_batch(ctx, from, &to.versions)?);
+    let now = visible::lookup(ctx.src, ctx.state, &seen.parents, &seen.name)?;
+    // Use the current entry: a commit in progress at the time of the write may have changed the
+    // blob.
+    if let Some(now) = now.filter(|n| n.versions == seen.versions) {
+        return write_always(ctx, &now, (kind, blob), fresh_id);
+    }
+    let dots = |id| seen.versions.iter().filter(move |v| v.id == id);
+    let base = dots(id).map(|v| v.content).collect();
+    let mut out = vec![RecordChange::Write {
+        id,
+        base,
+        kind,
+        blob,
+    }];
+    let others: BTreeSet<FileId> = seen.versions.iter().map(|v| v.id).collect();
+    for id in others.into_iter().filter(|other| *other != id) {
+        out.push(RecordChange::Drop {
+            id,
+            content: dots(id).map(|v| v.content).collect(),
+            location: dots(id).map(|v| v.location).collect(),
+        });
+    }
     Ok(out)
 }
 

@@ -13,7 +13,7 @@ use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Hlc, Stamp};
 use crate::model::record::change::RecordChange;
 use crate::model::record::git_commit;
-use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::git_commit::{GitCommit, identity};
 use crate::model::record::{RecordError, RecordResult};
 use crate::storage::git::objects::ObjectStore;
 
@@ -54,15 +54,8 @@ pub fn view_commit(
     for p in &parents {
         seconds = git_commit::read(objs, p)?.seconds().max(seconds);
     }
-    let signature = identity(NAME, EMAIL, seconds);
-    let commit = GitCommit {
-        tree,
-        parents: parents.into_iter().collect(),
-        author: signature.clone(),
-        committer: signature,
-        extra: vec![(MERGE_HEADER.into(), MERGE_VERSION.into())],
-        message: MERGE_MESSAGE.to_vec(),
-    };
+    let mut commit = GitCommit::by_cellfs(tree, Vec::from_iter(parents), seconds, MERGE_MESSAGE);
+    commit.extra = vec![(MERGE_HEADER.into(), MERGE_VERSION.into())];
     commit.put(objs).map(Some)
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::limit;
 use crate::base::stamp::{Dot, Stamp};
-use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity, read_exact};
+use crate::model::record::git_commit::{GitCommit, read_exact};
 use crate::model::record::git_tree;
 use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
 use crate::model::record::model::{maybe_oid_bytes, oid_bytes};
@@ -199,19 +199,7 @@ pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid>
     let mut parents = frontier;
     parents.extend(head.content);
     parents.extend(tips);
-    internal_commit(tree, parents, seconds, MESSAGE).put(objs)
-}
-
-fn internal_commit(tree: Oid, parents: Vec<Oid>, seconds: i64, message: &[u8]) -> GitCommit {
-    let signature = identity(NAME, EMAIL, seconds);
-    GitCommit {
-        tree,
-        parents,
-        author: signature.clone(),
-        committer: signature,
-        extra: Vec::new(),
-        message: message.to_vec(),
-    }
+    GitCommit::by_cellfs(tree, parents, seconds, MESSAGE).put(objs)
 }
 
 fn seconds(head: &RecordHeader) -> i64 {
@@ -224,7 +212,7 @@ fn keep_chain(objs: &dyn ObjectStore, tips: &[Oid], seconds: i64) -> RecordResul
     let mut last: Option<Oid> = None;
     for group in tips.chunks(limit::PARENTS_MAX - 1) {
         let parents = group.iter().copied().chain(last).collect();
-        last = Some(internal_commit(tree, parents, seconds, KEEP_MESSAGE).put(objs)?);
+        last = Some(GitCommit::by_cellfs(tree, parents, seconds, KEEP_MESSAGE).put(objs)?);
     }
     Ok(last.unwrap_or(tree))
 }
@@ -242,7 +230,7 @@ pub fn keep_alive(
 ) -> RecordResult<Oid> {
     let tree = keep_tree(objs, blobs, trees)?;
     let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+    GitCommit::by_cellfs(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
 }
 
 /// Writes a keep-commit for [`NewRecordCommit::tips`] that states the author's clock, which a
@@ -253,7 +241,7 @@ pub fn keep_alive(
 pub fn put_author_time(objs: &dyn ObjectStore, stamp: Stamp, time_ms: u64) -> RecordResult<Oid> {
     let tree = git_tree::put(objs, Vec::new())?;
     let seconds = i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    let mut commit = internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE);
+    let mut commit = GitCommit::by_cellfs(tree, Vec::new(), seconds, KEEP_MESSAGE);
     commit.extra = vec![(TIME_HEADER.into(), time_ms.to_string().into())];
     commit.put(objs)
 }
@@ -371,7 +359,8 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
             .strip_prefix(&[content])
             .ok_or_else(|| bad("its content commit is not among its parents"))?,
     };
-    let expected = internal_commit(commit.tree, commit.parents.clone(), seconds(&head), MESSAGE);
+    let expected =
+        GitCommit::by_cellfs(commit.tree, commit.parents.clone(), seconds(&head), MESSAGE);
     if commit != expected || commit.parents.len() > limit::PARENTS_MAX {
         return Err(bad("its headers are not those of a record commit"));
     }
@@ -423,7 +412,7 @@ mod tests {
     use crate::base::stamp::Hlc;
     use crate::model::record::RecordStore;
     use crate::model::record::cache::TrieCache;
-    use crate::model::record::git_commit::read;
+    use crate::model::record::git_commit::{identity, read};
     use crate::storage::git::objects::MemoryStore;
 
     fn new(objs: &MemoryStore, frontier: Vec<Oid>, tips: Vec<Oid>) -> NewRecordCommit {

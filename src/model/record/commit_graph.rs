@@ -27,6 +27,12 @@ pub struct GraphNode {
 pub struct GraphCache(Mutex<HashMap<Oid, GraphNode>>);
 
 impl GraphCache {
+    /// Returns the graph of the commits in `objs`.
+    #[must_use]
+    pub fn over<'a>(&'a self, objs: &'a dyn ObjectStore) -> CommitGraph<'a> {
+        CommitGraph { objs, cache: self }
+    }
+
     /// Forgets all commits.
     pub fn clear(&self) {
         lock(&self.0).clear();
@@ -38,8 +44,7 @@ impl GraphCache {
 pub struct CommitGraph<'a> {
     /// The store.
     pub objs: &'a dyn ObjectStore,
-    /// The cache.
-    pub cache: &'a GraphCache,
+    cache: &'a GraphCache,
 }
 
 impl std::fmt::Debug for CommitGraph<'_> {

@@ -16,10 +16,10 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::attributes::is_attributes_file;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::refs;
 use crate::model::record::refs::VolumeRefs;
+use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
 use crate::model::record::trie;
 use crate::model::record::trie::TrieEdit;
@@ -34,11 +34,11 @@ pub trait DotResolver {
     /// Fails if the store cannot be read.
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>>;
 
-    /// Returns the gaps of the history, if there are any.
+    /// Returns the removals of the history, if there are any.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
+    fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {
         Ok(None)
     }
 }

@@ -90,7 +90,8 @@ impl StateDraft<'_> {
         let is_shown = |v: &FileVersion| v.stamp == version.stamp;
         if !(version.unlinked_from.is_empty()
             || then.is_visible() && then.visible_versions().iter().any(is_shown))
-            && (self.dots.gaps()?).is_some_and(|gaps| gaps.stand_in(version.stamp.dot()).is_some())
+            && (self.dots.removals()?)
+                .is_some_and(|removals| removals.stand_in(version.stamp.dot()).is_some())
         {
             return Ok(FormerLocation::Unlinked);
         }

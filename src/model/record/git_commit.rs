@@ -27,6 +27,20 @@ pub struct GitCommit {
 }
 
 impl GitCommit {
+    /// Returns a commit that has cellfs as its author, and so is the same on every node.
+    #[must_use]
+    pub fn by_cellfs(tree: Oid, parents: Vec<Oid>, seconds: i64, message: &[u8]) -> Self {
+        let author = identity(NAME, EMAIL, seconds);
+        Self {
+            tree,
+            parents,
+            committer: author.clone(),
+            author,
+            extra: Vec::new(),
+            message: message.to_vec(),
+        }
+    }
+
     /// Returns whether a node has made the commit for writes to its folder.
     #[must_use]
     pub fn is_by_node(&self) -> bool {

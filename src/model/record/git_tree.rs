@@ -134,6 +134,26 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
     Ok(None)
 }
 
+/// Returns the mode and the id of the entry that `names` lead to from the tree `root`.
+///
+/// # Errors
+/// Fails if a tree on the way is missing or not valid.
+pub fn find_path<'a>(
+    objs: &dyn ObjectStore,
+    root: Oid,
+    names: impl IntoIterator<Item = &'a [u8]>,
+) -> RecordResult<Option<(u32, Oid)>> {
+    let mut at = (TREE, root);
+    for name in names {
+        let entry = (at.0 == TREE).then(|| find(objs, &at.1, name));
+        match entry.transpose()?.flatten() {
+            Some(entry) => at = (entry.mode, entry.id),
+            None => return Ok(None),
+        }
+    }
+    Ok(Some(at))
+}
+
 /// Parses a tree. Returns `None` for malformed data.
 #[must_use]
 pub fn parse(mut data: &[u8]) -> Option<Vec<TreeEntry>> {

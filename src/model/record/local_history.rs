@@ -8,14 +8,14 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::gaps::{KeptSnapshot, oid_list};
 use super::model::maybe_oid_bytes;
+use super::removal::{KeptSnapshot, oid_list};
 use crate::base::format;
 use crate::base::id::Oid;
 use crate::base::state_file::StateFormat;
 
 const FILE_NAME: &str = "cellfs-local-history";
-const FILE_FORMAT: StateFormat = StateFormat::new(format::GAPS);
+const FILE_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

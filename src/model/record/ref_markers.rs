@@ -3,11 +3,14 @@
 //! Invariant: every marker has a fixed name and points to a commit. A node that does not know a
 //! marker therefore merges and forwards the marker like a branch. Git clients never see markers.
 
+use std::collections::HashSet;
+
 use crate::base::id::Oid;
 use crate::base::ref_name::{self, BRANCHES};
 use crate::model::record::change::RecordChange;
+use crate::model::record::commit_graph::CommitGraph;
 use crate::model::record::git_commit;
-use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::git_commit::GitCommit;
 use crate::model::record::refs::{RefValue, VolumeRefs};
 use crate::model::record::{RecordResult, git_tree};
 use crate::storage::git::objects::ObjectStore;
@@ -22,12 +25,15 @@ pub const PUSHED: &str = "refs/cellfs/pushed";
 pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
 /// A note that lists commits which forced pushes took off the default branch, newest first.
 pub const REPLACED: &str = "refs/cellfs/replaced";
-/// Notes that say where the history is cut; see [`crate::model::record::gaps`].
+/// Notes that say where the history is cut; see [`crate::model::record::removal`].
 pub const CUT: &str = "refs/cellfs/cut";
-/// One note for each purge; see [`crate::model::record::gaps`].
+/// One note for each purge; see [`crate::model::record::removal`].
 pub const PURGES: &str = "refs/cellfs/purges";
-/// Notes of the versions that purges did not list; see [`crate::model::record::gaps::findings`].
+/// Notes of the versions that purges did not list; see [`crate::model::record::removal::findings`].
 pub const PURGE_FINDINGS: &str = "refs/cellfs/purge-findings";
+
+/// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
+const EARLIER_REPLACED_MAX: usize = 1024;
 
 /// One node's choice of the default branch.
 #[derive(Debug)]
@@ -45,16 +51,9 @@ pub struct DefaultChoice {
 pub fn put_note(objs: &dyn ObjectStore, text: &str, parent: Option<Oid>) -> RecordResult<Oid> {
     // The parent's time keeps the walk that finds missing objects for a peer short.
     let below = parent.map(|id| git_commit::read(objs, &id)).transpose()?;
-    let author = identity(NAME, EMAIL, below.map_or(0, |commit| commit.seconds()));
-    let note = GitCommit {
-        tree: git_tree::put(objs, Vec::new())?,
-        parents: parent.into_iter().collect(),
-        committer: author.clone(),
-        author,
-        extra: Vec::new(),
-        message: text.as_bytes().to_vec(),
-    };
-    note.put(objs)
+    let seconds = below.map_or(0, |commit| commit.seconds());
+    let tree = git_tree::put(objs, Vec::new())?;
+    GitCommit::by_cellfs(tree, Vec::from_iter(parent), seconds, text.as_bytes()).put(objs)
 }
 
 impl VolumeRefs {
@@ -62,6 +61,12 @@ impl VolumeRefs {
     #[must_use]
     pub fn values(&self, name: &str) -> &[RefValue] {
         self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the commits last pushed to the default branch: several after concurrent pushes.
+    #[must_use]
+    pub fn pushed_commits(&self) -> Vec<Oid> {
+        self.values(PUSHED).iter().map(|value| value.to).collect()
     }
 
     /// Returns the change that replaces all values of a ref.
@@ -122,4 +127,35 @@ impl VolumeRefs {
         }
         Ok(ids)
     }
+}
+
+/// Writes the [`REPLACED`] note for a forced push of `new` over the content commit `old`.
+///
+/// # Errors
+/// If the history cannot be read.
+pub fn note_replaced(
+    graph: CommitGraph<'_>,
+    refs: &VolumeRefs,
+    old: Option<Oid>,
+    new: Oid,
+) -> RecordResult<Oid> {
+    let dropped = graph.range(old.as_slice(), &[new])?;
+    let all: HashSet<&Oid> = dropped.iter().collect();
+    let tips = refs.pushed_commits();
+    let mut ids = Vec::new();
+    for id in &dropped {
+        // Every dropped commit reaches one of the oldest dropped commits.
+        if tips.contains(id) || !graph.node(*id)?.parents.iter().any(|p| all.contains(p)) {
+            ids.push(*id);
+        }
+    }
+    let mut listed: HashSet<Oid> = ids.iter().copied().collect();
+    let earlier = refs.replaced_commits(graph.objs)?.into_iter();
+    ids.extend(
+        earlier
+            .filter(|id| listed.insert(*id))
+            .take(EARLIER_REPLACED_MAX),
+    );
+    let lines: Vec<String> = ids.iter().map(Oid::to_string).collect();
+    put_note(graph.objs, &lines.join("\n"), Some(new))
 }

@@ -10,8 +10,8 @@ use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge_drivers::MergeDriver;
 use crate::model::record::draft::StateDraft;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::model::{FileKind, FileVersion, MergedText, Record};
+use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::{RecordResult, commit};
 use crate::storage::git::objects::ObjectKind;
 
@@ -105,17 +105,17 @@ impl StateDraft<'_> {
     /// Returns the text that an input state or a cut point has for the same versions. A file thus
     /// stays merged when a cut or a purge removes the base.
     fn earlier_result(&self, id: FileId, versions: &[Dot]) -> RecordResult<Option<Oid>> {
-        let Some(gaps) = self.dots.gaps()? else {
+        let Some(removals) = self.dots.removals()? else {
             return Ok(None);
         };
         let mut states = [&[self.base][..], &self.merged_states].concat();
-        for point in &gaps.points {
+        for point in &removals.points {
             states.push(commit::state_of(self.src.objs, &point.commit)?);
         }
         for state in states {
             if let Some(text) = state.record(self.src, id)?.and_then(|it| it.derived.text)
                 && text.versions == versions
-                && !gaps.objects.blobs.contains(&text.blob)
+                && !removals.objects.blobs.contains(&text.blob)
             {
                 return Ok(Some(text.blob));
             }
@@ -208,12 +208,12 @@ impl StateDraft<'_> {
         [a, base, b]: [Oid; 3],
     ) -> RecordResult<Option<Oid>> {
         // The result must not depend on whether this node has erased the content yet.
-        let is_purged = |gaps: &HistoryGaps| {
+        let is_purged = |removals: &HistoryRemovals| {
             [a, base, b]
                 .iter()
-                .any(|id| gaps.objects.blobs.contains(id))
+                .any(|id| removals.objects.blobs.contains(id))
         };
-        if self.dots.gaps()?.is_some_and(is_purged) {
+        if self.dots.removals()?.is_some_and(is_purged) {
             return Ok(None);
         }
         let objs = self.src.objs;

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
-use super::graph::{CommitGenerations, RecordFinder};
+use super::graph::RecordFinder;
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, read_pointer};
@@ -16,6 +16,7 @@ use crate::base::name::EntryName;
 use crate::model::merge::pushed_tree::have_same_files;
 use crate::model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use crate::model::merge::{escape, visible};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::git_commit;
 use crate::model::record::git_commit::GitCommit;
 use crate::model::record::model::FileKind;
@@ -53,7 +54,7 @@ pub(super) struct ExportInput {
 #[derive(Debug)]
 pub(super) struct CommitExporter {
     pub(super) index: ExportIndex,
-    generations: CommitGenerations,
+    graph: GraphCache,
     records: RecordFinder,
 }
 
@@ -61,7 +62,7 @@ impl CommitExporter {
     pub(super) fn new(index: ExportIndex) -> Self {
         Self {
             index,
-            generations: CommitGenerations::default(),
+            graph: GraphCache::default(),
             records: RecordFinder::default(),
         }
     }
@@ -155,15 +156,11 @@ impl CommitExporter {
         if tree == commit.tree && parents == commit.parents.iter().copied().collect() {
             return Ok(ExportedCommit { id, status });
         }
-        self.generations
-            .remove_ancestors(from.src.objs, &mut parents)?;
-        let id = rewrite(
-            from.src.objs,
-            commit,
-            tree,
-            parents.into_iter().collect(),
-            &findings,
-        )?;
+        let mut parents = Vec::from_iter(parents);
+        if parents.len() > 1 {
+            parents = self.graph.over(from.src.objs).independent(&parents)?;
+        }
+        let id = rewrite(from.src.objs, commit, tree, parents, &findings)?;
         Ok(ExportedCommit { id, status })
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use super::HistoryExport;
 use super::index::ExportStatus;
 use super::listing::{self, TreeListing};
 use super::rules::DirectoryRules;
@@ -15,8 +16,8 @@ use crate::base::path::VolumePath;
 use crate::model::merge::escape::unescape;
 use crate::model::record::git_commit;
 use crate::storage::git::objects::ObjectStore;
+use crate::volume::VolumeResult;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
 
 /// One directory of one commit.
 struct FilteredDirectory {
@@ -125,14 +126,14 @@ impl CloneFilter {
     }
 }
 
-impl Volume {
+impl HistoryExport {
     /// Returns the filter for the root of the view, which also hides what the content commits
     /// `past` hide.
     ///
     /// # Errors
     /// Fails if the history cannot be read or exported.
     pub fn clone_filter(&self, view: &View, past: &[Oid]) -> VolumeResult<CloneFilter> {
-        let current = view.heads.iter().filter_map(|head| head.content);
+        let current = view.contents();
         let ids: BTreeSet<Oid> = current.chain(past.iter().copied()).collect();
         let tree_of = |id| git_commit::read(&*view.stage, &id).map(|commit| Some(commit.tree));
         let mut commits = Vec::new();
@@ -144,12 +145,8 @@ impl Volume {
                 _ => None,
             };
             let (content, rules) = (tree_of(id)?, DirectoryRules::default());
-            commits.push(FilteredDirectory::read(
-                &*view.stage,
-                content,
-                exported,
-                rules,
-            )?);
+            let root = FilteredDirectory::read(&*view.stage, content, exported, rules)?;
+            commits.push(root);
         }
         let view = view.clone();
         Ok(CloneFilter {
@@ -158,18 +155,15 @@ impl Volume {
         })
     }
 
-    /// Reveals the files whose `.gitignore` pattern was removed, as a fetch does.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read or exported.
-    pub fn release_unignored_files(&self) -> VolumeResult<()> {
-        let view = self.view();
-        for id in view.heads.iter().filter_map(|head| head.content) {
+    /// Returns whether files whose `.gitignore` pattern was removed wait for a refresh commit.
+    pub(in crate::volume) fn is_withholding(&self) -> VolumeResult<bool> {
+        let view = self.store.view();
+        for id in view.contents() {
             if let Some((_, ExportStatus::Withholding)) = self.export_of(&view, id)? {
-                return self.publish_main().map(drop);
+                return Ok(true);
             }
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Returns `None` for a commit that waits for disk space and exists in memory only.

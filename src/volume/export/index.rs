@@ -1,20 +1,20 @@
 //! Remembers the exported form of each content commit across restarts.
 //!
-//! The file is a cache and is never synced: the export recomputes whatever is missing. After the
-//! magic, each record holds the content commit, the exported commit, a status byte and a CRC-32.
+//! The file is a cache and its appends are not synced: the export recomputes whatever is missing.
+//! Each record holds the content commit, the exported commit and a status byte.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::base::id::Oid;
-use crate::model::record::gaps::ExportSeed;
+use crate::base::record_file::RecordFile;
+use crate::model::record::removal::ExportSeed;
 use crate::storage::git::objects::ObjectStore;
 
 /// Changes with the rules: an earlier release may have exported later commits by its own rules.
-const MAGIC: &[u8] = b"cellfsX2";
-const RECORD_BYTES: usize = 45;
+const MAGIC: [u8; 8] = *b"cellfsX2";
+
+type IndexRecord = [u8; 41];
 
 /// How the export treats a content commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,74 +37,56 @@ pub(super) struct ExportedCommit {
 }
 
 /// The map between content commits and exported commits.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ExportIndex {
-    path: PathBuf,
+    /// `None` if the file cannot be used.
+    file: Option<RecordFile<41>>,
     by_content: HashMap<Oid, ExportedCommit>,
     /// The latest content commit for each exported commit, where the two differ.
     by_exported: HashMap<Oid, Oid>,
-    saved_bytes: u64,
-    unsaved: Vec<u8>,
+    unsaved: Vec<IndexRecord>,
 }
 
 impl ExportIndex {
     /// Loads the records up to the first damaged one.
     pub(super) fn load(path: PathBuf, objects: &dyn ObjectStore) -> Self {
-        let bytes = std::fs::read(&path).unwrap_or_default();
-        let mut index = Self {
-            path,
-            by_content: HashMap::new(),
-            by_exported: HashMap::new(),
-            saved_bytes: 0,
-            unsaved: MAGIC.to_vec(),
-        };
-        let Some(records) = bytes.strip_prefix(MAGIC) else {
-            return index;
-        };
+        let mut index = Self::default();
         let is_stored = |id: &Oid| objects.has(id).unwrap_or(false);
-        for (content, exported) in records.chunks_exact(RECORD_BYTES).map_while(decode) {
-            if content != exported.id && !(is_stored(&content) && is_stored(&exported.id)) {
-                break;
-            }
-            index.insert(content, exported);
+        let file = open(path, |content, exported| {
+            let is_usable =
+                content == exported.id || is_stored(&content) && is_stored(&exported.id);
+            is_usable.then(|| index.insert(content, exported))
+        });
+        Self {
+            file,
+            unsaved: Vec::new(),
+            ..index
         }
-        index.saved_bytes = std::mem::take(&mut index.unsaved).len() as u64;
-        index
     }
 
     /// Drops from the file the records whose commits are no longer stored.
-    pub(super) fn compact(path: &Path, objects: &dyn ObjectStore) {
-        let bytes = std::fs::read(path).unwrap_or_default();
-        let records = bytes
-            .strip_prefix(MAGIC)
-            .unwrap_or_default()
-            .chunks_exact(RECORD_BYTES);
-        let is_stored = |id: Oid| objects.has(&id).unwrap_or(false);
-        let is_valid =
-            |record: &&[u8]| decode(record).is_some_and(|it| is_stored(it.0) && is_stored(it.1.id));
-        let kept: Vec<&[u8]> = [MAGIC]
-            .into_iter()
-            .chain(records.filter(is_valid))
-            .collect();
-        if let Err(error) = std::fs::write(path, kept.concat()) {
+    pub(super) fn compact(path: PathBuf, objects: &dyn ObjectStore) {
+        let (is_stored, mut kept) = (|id| objects.has(&id).unwrap_or(false), Vec::new());
+        let file = open(path, |content, exported| {
+            kept.extend(
+                (is_stored(content) && is_stored(exported.id)).then(|| encode(content, exported)),
+            );
+            Some(())
+        });
+        if let Some(Err(error)) = file.map(|mut file| file.replace(&kept)) {
             tracing::warn!(%error, "cannot save the index of exported commits");
         }
     }
 
     /// Takes over the exported form that the note of a cut gives for a commit.
     pub(super) fn seed(&mut self, seed: &ExportSeed, objects: &dyn ObjectStore) {
+        let id = seed.exported;
         if let (None, Some(status), Ok(true)) = (
             self.get(&seed.content),
             decode_status(seed.status),
-            objects.has(&seed.exported),
+            objects.has(&id),
         ) {
-            self.insert(
-                seed.content,
-                ExportedCommit {
-                    id: seed.exported,
-                    status,
-                },
-            );
+            self.insert(seed.content, ExportedCommit { id, status });
         }
     }
 
@@ -121,31 +103,14 @@ impl ExportIndex {
         if content != exported.id {
             self.by_exported.insert(exported.id, content);
         }
-        let body = [
-            content.as_slice(),
-            exported.id.as_slice(),
-            &[exported.status as u8],
-        ]
-        .concat();
-        self.unsaved.extend_from_slice(&body);
-        self.unsaved.extend(crc32fast::hash(&body).to_le_bytes());
+        self.unsaved.push(encode(content, exported));
     }
 
     /// Appends the new records. Their objects must be in the repository.
     pub(super) fn save(&mut self) {
-        let end = self.saved_bytes + self.unsaved.len() as u64;
-        let file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&self.path);
-        let written = file.and_then(|file| {
-            file.write_all_at(&self.unsaved, self.saved_bytes)?;
-            file.set_len(end)
-        });
-        match written {
-            Ok(()) => (self.saved_bytes, self.unsaved) = (end, Vec::new()),
-            Err(error) => tracing::warn!(%error, "cannot save the index of exported commits"),
+        match self.file.as_mut().map(|file| file.append(&self.unsaved)) {
+            Some(Err(error)) => tracing::warn!(%error, "cannot save the index of exported commits"),
+            _ => self.unsaved.clear(),
         }
     }
 }
@@ -157,14 +122,30 @@ fn decode_status(byte: u8) -> Option<ExportStatus> {
         .copied()
 }
 
-fn decode(record: &[u8]) -> Option<(Oid, ExportedCommit)> {
-    let (body, checksum) = record.split_last_chunk::<4>()?;
-    let (content, rest) = body.split_first_chunk::<20>()?;
-    let (id, rest) = rest.split_first_chunk::<20>()?;
-    let status = decode_status(*rest.first()?)?;
-    let exported = ExportedCommit {
-        id: Oid::from(*id),
-        status,
-    };
-    (*checksum == crc32fast::hash(body).to_le_bytes()).then(|| (Oid::from(*content), exported))
+/// Passes the records of the file to `load`, until that returns `None`.
+fn open(
+    path: PathBuf,
+    mut load: impl FnMut(Oid, ExportedCommit) -> Option<()>,
+) -> Option<RecordFile<41>> {
+    let file = RecordFile::open(path.clone(), MAGIC, |record: &IndexRecord| {
+        let (content, rest) = record.split_first_chunk::<20>()?;
+        let (id, status) = (
+            Oid::from(*rest.first_chunk::<20>()?),
+            decode_status(rest[20])?,
+        );
+        load(Oid::from(*content), ExportedCommit { id, status })
+    });
+    // A file from a release with other rules starts over.
+    let file = file.or_else(|_| {
+        std::fs::remove_file(&path).and_then(|()| RecordFile::open(path, MAGIC, |_| None))
+    });
+    let warn = |error: &std::io::Error| tracing::warn!(%error, "cannot open the index of exported commits");
+    file.inspect_err(warn).ok().map(RecordFile::without_sync)
+}
+
+fn encode(content: Oid, exported: ExportedCommit) -> IndexRecord {
+    let mut record = [exported.status as u8; 41];
+    record[..20].copy_from_slice(content.as_slice());
+    record[20..40].copy_from_slice(exported.id.as_slice());
+    record
 }

@@ -15,7 +15,7 @@ use crate::storage::git::closure;
 use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 
-/// A partly finished walk. After an error the walk has gaps and must be discarded.
+/// A partly finished walk. After an error the walk is incomplete and must be discarded.
 #[derive(Debug, Default)]
 pub(in crate::volume) struct ReachableObjects {
     tips: HashSet<Oid>,

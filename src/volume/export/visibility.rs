@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 
+use super::HistoryExport;
 use super::reachable::ReachableObjects;
 use super::{listing, read_pointer};
 use crate::base::id::Oid;
@@ -15,9 +16,9 @@ use crate::model::record::git_commit;
 use crate::storage::chunk::Sha256;
 use crate::storage::git::closure::peeled_commit;
 use crate::storage::git::objects::ObjectStore;
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::VolumeResult;
 
-impl Volume {
+impl HistoryExport {
     /// Returns those of `ids` that no branch, tag or other ref of a client reaches.
     ///
     /// # Errors
@@ -25,38 +26,30 @@ impl Volume {
     pub fn unexported_objects(&self, mut ids: Vec<Oid>) -> VolumeResult<Vec<Oid>> {
         let tips = self.visible_tips()?;
         ids.retain(|id| !tips.contains(id));
-        self.select(&self.export.visible, tips, ids, |walk, id| {
+        self.select(&self.visible, tips, ids, |walk, id| {
             Ok(!walk.contains(&self.repo, id)?)
         })
     }
 
-    /// Returns those of `files` that the history names only outside the export. An upload that no
-    /// commit names yet is not among them.
-    ///
-    /// # Errors
-    /// Fails if the refs or the history cannot be read.
-    pub fn unexported_files(&self, files: Vec<Sha256>) -> VolumeResult<Vec<Sha256>> {
-        let invisible = |files| {
-            self.select(
-                &self.export.visible,
-                self.visible_tips()?,
-                files,
-                |walk, file| Ok(!walk.points_to(&self.repo, file)?),
-            )
-        };
-        let files = invisible(files)?;
-        if files.is_empty() {
-            return Ok(files);
-        }
-        // The client may have its pointer from another node, ahead of this node's refs.
-        self.publish_main()?;
-        let heads = self.view().heads.iter().map(|head| head.id).collect();
-        self.select(
-            &self.export.recorded,
-            heads,
-            invisible(files)?,
-            |walk, file| walk.points_to(&self.repo, file),
-        )
+    /// Returns those of `files` that no branch, tag or other ref of a client names.
+    pub(in crate::volume) fn invisible_files(
+        &self,
+        files: Vec<Sha256>,
+    ) -> VolumeResult<Vec<Sha256>> {
+        self.select(&self.visible, self.visible_tips()?, files, |walk, file| {
+            Ok(!walk.points_to(&self.repo, file)?)
+        })
+    }
+
+    /// Returns those of `files` that the history names, inside or outside the export.
+    pub(in crate::volume) fn recorded_files(
+        &self,
+        files: Vec<Sha256>,
+    ) -> VolumeResult<Vec<Sha256>> {
+        let heads = HashSet::from_iter(self.store.view().head_ids());
+        self.select(&self.recorded, heads, files, |walk, file| {
+            walk.points_to(&self.repo, file)
+        })
     }
 
     /// Whether a wanted commit has a git-lfs pointer that the client's commit `have` lacks.

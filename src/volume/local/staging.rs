@@ -9,15 +9,20 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use super::LocalTree;
 use super::{UNLINKED_DIR, local_error};
 use crate::base::durable;
+use crate::volume::VolumeResult;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeAttr, InodeContent};
-use crate::volume::{Volume, VolumeResult};
 
 const COPY_STEP_BYTES: u32 = 1 << 20;
+
+/// Reads a number of bytes of replicated content at an offset.
+type StagedContentReader<'a> = &'a dyn Fn(&InodeContent, u64, u32) -> VolumeResult<Vec<u8>>;
 
 /// A file of the local tree that has no name in the folder yet. Dropping deletes such a file.
 #[derive(Debug)]
@@ -98,17 +103,22 @@ impl StagedFile {
     }
 }
 
-impl Volume {
+impl LocalTree {
     /// Stages content durably. A writable overlay file is linked instead of copied.
     ///
     /// # Errors
     /// Fails with `CrossesLocalBorder` if the content is not on this node, or on an I/O error.
-    pub(crate) fn stage_local_file(&self, source: InodeContent) -> VolumeResult<StagedFile> {
-        let dir = self.local.root.join(UNLINKED_DIR);
+    pub(crate) fn stage(
+        &self,
+        source: InodeContent,
+        read: StagedContentReader<'_>,
+    ) -> VolumeResult<StagedFile> {
+        let dir = self.root.join(UNLINKED_DIR);
         if !dir.exists() {
             durable::create_dirs_with_mode(&dir, 0o700).map_err(local_error)?;
         }
-        let path = dir.join(format!("staged-{}", self.next_overlay_number()));
+        let number = self.staged.fetch_add(1, Ordering::Relaxed);
+        let path = dir.join(format!("staged-{number}"));
         let (generation, is_shared) = match &source {
             InodeContent::Overlay(overlay) => {
                 let generation = overlay.prehash_generation();
@@ -132,26 +142,30 @@ impl Volume {
             is_shared,
         };
         if !is_shared {
-            self.copy_content(&staged.source, &staged.file)?;
+            copy_content(&staged.source, read, &staged.file)?;
         }
         staged.sync()?;
         Ok(staged)
     }
+}
 
-    /// Copies content into an empty file, leaving holes for zeros.
-    fn copy_content(&self, source: &InodeContent, to: &File) -> VolumeResult<()> {
-        let len = source.len();
-        to.set_len(len).map_err(local_error)?;
-        for at in (0..len).step_by(COPY_STEP_BYTES as usize) {
-            let bytes = match self.read(source, at, COPY_STEP_BYTES) {
-                // A rename must not wait for the network. `mv` copies instead.
-                Err(VolumeError::ContentMissing { .. }) => Err(VolumeError::CrossesLocalBorder),
-                read => read,
-            }?;
-            if bytes.iter().any(|byte| *byte != 0) {
-                to.write_all_at(&bytes, at).map_err(local_error)?;
-            }
+/// Copies content into an empty file, leaving holes for zeros.
+fn copy_content(
+    source: &InodeContent,
+    read: StagedContentReader<'_>,
+    to: &File,
+) -> VolumeResult<()> {
+    let len = source.len();
+    to.set_len(len).map_err(local_error)?;
+    for at in (0..len).step_by(COPY_STEP_BYTES as usize) {
+        let bytes = match read(source, at, COPY_STEP_BYTES) {
+            // A rename must not wait for the network. `mv` copies instead.
+            Err(VolumeError::ContentMissing { .. }) => Err(VolumeError::CrossesLocalBorder),
+            read => read,
+        }?;
+        if bytes.iter().any(|byte| *byte != 0) {
+            to.write_all_at(&bytes, at).map_err(local_error)?;
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -10,18 +10,15 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::save_names::is_temporary_name;
-use crate::base::clock;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::volume::inode::InodeNumber;
 use crate::volume::inode_table::InodeTable;
-use crate::volume::{Volume, VolumeResult};
 
 /// Leaves the worker time to start the commit within one second.
 const WAIT: Duration = Duration::from_millis(950);
 /// A flush lets a file with a temporary name reach this age, at which a quick save is over.
 const RUNNING_SAVE_MS: u64 = 200;
-const RUNNING_SAVE_POLL: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitPhase {
@@ -138,18 +135,26 @@ impl WaitingFiles {
 impl InodeTable {
     fn end_waits(&mut self, is_wanted: impl Fn(&[EntryName], &FileWait) -> bool) {
         let mut files = std::mem::take(&mut self.waiting.files);
-        files.retain(|ino, wait| !is_wanted(&Volume::path_of(self, *ino), wait));
+        files.retain(|ino, wait| !is_wanted(&self.path_of(*ino), wait));
         self.waiting.files = files;
     }
 
     /// Returns whether a program is probably about to rename a waiting file.
-    fn is_running_save(&self, ino: InodeNumber, now_ms: u64) -> bool {
+    pub(crate) fn is_running_save(&self, ino: InodeNumber, now_ms: u64) -> bool {
         let inode = self.inodes.get(&ino).filter(|_| self.waiting.contains(ino));
         inode.is_some_and(|inode| {
             !inode.removed
                 && now_ms.abs_diff(inode.created_ms) < RUNNING_SAVE_MS
                 && is_temporary_name(inode.shown.name.as_bytes())
         })
+    }
+
+    /// Returns the waiting files at or below `path`.
+    pub(crate) fn waiting_below(&self, path: &VolumePath) -> Vec<InodeNumber> {
+        let (top, files) = (path.names(), self.waiting.files.keys().copied());
+        files
+            .filter(|ino| self.path_of(*ino).starts_with(&top))
+            .collect()
     }
 
     /// Ends the waits of the files that a client of `path` expects to find. A client of a directory
@@ -165,40 +170,11 @@ impl InodeTable {
 
     /// Ends the waits that an `fsync` of a file or directory promises to other nodes.
     pub(crate) fn end_waits_for_fsync(&mut self, ino: InodeNumber) {
-        let synced = Volume::path_of(self, ino);
+        let synced = self.path_of(ino);
         self.end_waits(|names, wait| {
             let below = names.strip_prefix(synced.as_slice());
             !wait.is_for_local_name && below.is_some_and(|below| below.len() <= 1)
         });
-    }
-}
-
-impl Volume {
-    /// Like [`Volume::flush_all`], but new files outside `path` go on waiting, and a save that
-    /// is running at this instant can finish first.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error.
-    pub fn flush_path(&self, path: &VolumePath) -> VolumeResult<()> {
-        let top = path.names();
-        let mut table = self.lock();
-        // Files that are created from here on are no part of this flush.
-        let mut wanted: Vec<InodeNumber> = table.waiting.files.keys().copied().collect();
-        wanted.retain(|ino| Self::path_of(&table, *ino).starts_with(&top));
-        while (wanted.iter()).any(|ino| table.is_running_save(*ino, clock::now_ms())) {
-            drop(table);
-            std::thread::sleep(RUNNING_SAVE_POLL);
-            table = self.lock();
-        }
-        for ino in wanted {
-            table.waiting.end(ino);
-        }
-        table.waiting.last_flush_ms = clock::now_ms();
-        drop(table);
-        self.run_on_worker(|worker| {
-            worker.commit_open_files()?;
-            worker.flush_held()
-        })?
     }
 }
 

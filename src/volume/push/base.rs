@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use super::ReceiverSession;
 use super::import::BranchUpdate;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
@@ -17,7 +18,6 @@ use crate::model::record::git_commit::GitCommit;
 use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE};
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::worker::VolumeWorker;
 use crate::volume::{VolumeResult, derive};
 
 /// A state that is part of the base, with the dot of the real commit that introduced the state.
@@ -32,7 +32,7 @@ struct ClientHistory {
     new: Vec<(Oid, GitCommit)>,
 }
 
-impl VolumeWorker<'_> {
+impl ReceiverSession<'_> {
     /// Works out what an accepted update of the default branch from `old` to `new` is based on.
     pub(super) fn find_push_base(
         &mut self,
@@ -40,13 +40,13 @@ impl VolumeWorker<'_> {
         old: Option<Oid>,
         new: Oid,
     ) -> VolumeResult<BranchUpdate> {
-        self.pushes.records.extend(view)?;
-        let graph = self.volume.graph(&*view.stage);
+        self.state.records.extend(view)?;
+        let graph = self.store.graph(&*view.stage);
         let tips = self.pushed_tips(view)?;
-        let marked = self.volume.pushes_since_cut(view)?;
+        let marked = self.pushes_since_cut(view)?;
         let mut forced = !graph.contains(new, old.as_slice())?;
         // With several tips, the node may have advertised a commit that no client has fetched.
-        let old = old.filter(|old| tips.len() < 2 || self.pushes.clients.holds(*old));
+        let old = old.filter(|old| tips.len() < 2 || self.state.clients.holds(*old));
         let roots: Vec<Oid> = tips.iter().copied().chain(old).chain([new]).collect();
         let mut history = self.read_client_history(view, &graph.range(&roots, &marked)?)?;
         let unknown = graph.range(
@@ -92,10 +92,10 @@ impl VolumeWorker<'_> {
     }
 
     fn read_client_history(&self, view: &View, commits: &[Oid]) -> VolumeResult<ClientHistory> {
-        let recorded = &self.pushes.records.by_content;
+        let recorded = &self.state.records.by_content;
         let mut history = ClientHistory::default();
         for id in commits {
-            let content = self.volume.content_behind(*id)?;
+            let content = self.export.content_behind(*id)?;
             let in_view = [content, *id]
                 .into_iter()
                 .find(|id| recorded.contains_key(id));
@@ -114,8 +114,8 @@ impl VolumeWorker<'_> {
 
     /// Returns the states of the marked pushes and of the latest `known` content commits.
     fn recorded_parts(&self, view: &View, known: &[Oid]) -> VolumeResult<Vec<BasePart>> {
-        let (index, src) = (&self.pushes.records, self.volume.source(view));
-        let refs = &self.volume.ref_table(view)?.stored;
+        let (index, src) = (&self.state.records, self.store.source(view));
+        let refs = &self.store.ref_table(view)?.stored;
         let mut parts = Vec::new();
         for push in refs.values(PUSHED) {
             let dot = push.stamp.dot();
@@ -132,7 +132,7 @@ impl VolumeWorker<'_> {
             .copied()
             .filter(|id| index.by_content.contains_key(id))
             .collect();
-        let latest = self.volume.graph(src.objs).independent(&recorded)?;
+        let latest = self.store.graph(src.objs).independent(&recorded)?;
         for id in latest
             .iter()
             .filter_map(|content| index.by_content.get(content))
@@ -162,7 +162,7 @@ impl VolumeWorker<'_> {
         // commit of the push, which is no ancestor of the pusher's state.
         let base = derive::derive_view_within(
             scratch.clone(),
-            self.volume.cache(),
+            &self.store.cache,
             derive::frontier_of(heads.collect()),
             &view.heads,
         )?;
@@ -178,11 +178,14 @@ impl VolumeWorker<'_> {
         tip: Oid,
         marked: &[Oid],
     ) -> VolumeResult<Option<BasePart>> {
-        let (volume, index) = (self.volume, &self.pushes.records);
+        let index = &self.state.records;
         if index.by_content.contains_key(&tip) {
             return Ok(None);
         }
-        let (graph, src) = (volume.graph(&**scratch), volume.source_of(&**scratch));
+        let (graph, src) = (
+            self.store.graph(&**scratch),
+            self.store.source_of(&**scratch),
+        );
         for merge in graph.range(view.commit.as_slice(), &[tip])?.iter().rev() {
             if graph.node(*merge)?.parents.contains(&tip)
                 && let Some(dot) = dot_of(&git_commit::read(src.objs, merge)?)
@@ -196,9 +199,9 @@ impl VolumeWorker<'_> {
                     ahead: UnrecordedCommits::default(),
                     forced: false,
                 };
-                let changes = update.file_changes(volume, &update.base, scratch)?;
+                let changes = self.file_changes(&update, &update.base, scratch)?;
                 let real = (derive::read_head(src, *record)?.stamp, Some(*merge));
-                let state = update.store_pusher_state(volume, view, scratch, &changes, real)?;
+                let state = self.store_pusher_state(&update, view, scratch, &changes, real)?;
                 return Ok(Some((dot, derive::read_head(src, state)?)));
             }
         }

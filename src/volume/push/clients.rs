@@ -4,39 +4,21 @@
 //! `--force-with-lease` needs the very commit that the clone last saw. Clients are anonymous, so
 //! the node counts the clones that have the latest push and advertises the oldest position.
 
+use super::ReceiverSession;
 use super::positions::join_ids;
 use crate::base::id::Oid;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::model::record::ref_markers::PUSHED;
 use crate::storage::git::objects::ObjectStore;
+use crate::volume::VolumeResult;
 use crate::volume::view::View;
-use crate::volume::worker::VolumeWorker;
-use crate::volume::{Volume, VolumeResult};
 
-impl Volume {
-    /// Updates the ref files and returns what a pushing client is told about the default branch.
-    ///
-    /// # Errors
-    /// If the store or the journal fails.
-    pub fn advertise_for_push(&self) -> VolumeResult<PushAdvertisement> {
-        self.run_on_worker(|worker| worker.advertise_for_push())?
-    }
-
-    /// Notes that a client with write access is receiving a pack.
-    ///
-    /// # Errors
-    /// If the store fails.
-    pub fn note_fetch(&self, fetch: FetchReport) -> VolumeResult<()> {
-        self.run_on_worker(move |worker| worker.note_fetch(&fetch))?
-    }
-}
-
-impl VolumeWorker<'_> {
+impl ReceiverSession<'_> {
     /// Prepares the view and the ref files for a client that fetches.
     pub(in crate::volume) fn prepare_fetch(&mut self) -> VolumeResult<()> {
         // A clone of an empty volume receives no pack, so the clone is never counted.
-        if self.volume.view().commit.is_none() {
-            self.pushes.clients.uncounted = true;
+        if self.store.view().commit.is_none() {
+            self.state.clients.uncounted = true;
         }
         self.update_ref_files()
     }
@@ -44,24 +26,23 @@ impl VolumeWorker<'_> {
     /// Cuts off replaced history and writes the ref files, retrying those that failed earlier.
     fn update_ref_files(&mut self) -> VolumeResult<()> {
         self.drop_replaced_history()?;
-        self.flush_held()?;
-        self.volume.project_refs(&self.volume.view());
+        self.writer.flush_held()?;
+        self.ref_files.update(&self.store.view());
         Ok(())
     }
 
     /// Returns the pushed tips, and resets the positions if a push arrived since the last call.
     pub(super) fn track_pushed_tips(&mut self, view: &View) -> VolumeResult<Vec<Oid>> {
         let tips = self.pushed_tips(view)?;
-        let table = self.volume.ref_table(view)?;
+        let table = self.store.ref_table(view)?;
         let mut epoch = join_ids(&tips);
         for push in table.stored.values(PUSHED) {
             epoch += &format!(" {}:{}", push.stamp.branch, push.stamp.seq);
         }
-        if self.pushes.clients.epoch != epoch {
-            self.pushes
-                .clients
-                .start_epoch(self.volume.graph(&*view.stage), epoch, &tips)?;
-            self.pushes.clients.save(self.volume);
+        if self.state.clients.epoch != epoch {
+            let graph = self.store.graph(&*view.stage);
+            self.state.clients.start_epoch(graph, epoch, &tips)?;
+            self.state.clients.save(self.store);
         }
         Ok(tips)
     }
@@ -69,39 +50,35 @@ impl VolumeWorker<'_> {
     /// Stores the view's commit, and returns the view with the commit that clients see of it.
     pub(super) fn export_current_view(&mut self) -> VolumeResult<(View, Option<Oid>)> {
         self.drop_replaced_history()?;
-        let view = self.volume.view();
+        let view = self.store.view();
         if let Some(commit) = view.commit
-            && !self.volume.repo().has(&commit)?
+            && !self.store.repo.has(&commit)?
         {
-            self.checkpoint(&view)?;
+            self.writer.checkpoint(&view)?;
         }
-        let exported = view.commit.map(|id| self.volume.exported(id)).transpose()?;
-        self.flush_held()?;
-        Ok((self.volume.view(), exported))
+        let exported = view.commit.map(|id| self.export.commit(id)).transpose()?;
+        self.writer.flush_held()?;
+        Ok((self.store.view(), exported))
     }
 
-    fn advertise_for_push(&mut self) -> VolumeResult<PushAdvertisement> {
+    /// Updates the ref files and returns what a pushing client is told about the default branch.
+    pub(in crate::volume) fn advertise(&mut self) -> VolumeResult<PushAdvertisement> {
         self.update_ref_files()?;
-        let view = self.volume.view();
+        let view = self.store.view();
         let tips = self.track_pushed_tips(&view)?;
-        let clients = &mut self.pushes.clients;
-        let haves = clients.served.clone();
+        let clients = &mut self.state.clients;
+        let mut haves = clients.served.clone();
         let value = match clients.positions.first() {
             _ if clients.shallow && !std::mem::take(&mut clients.reveal) => None,
             None if tips.len() > 1 => self.export_current_view()?.1,
             oldest => oldest.copied(),
         };
-        let branch = self.volume.ref_table(&view)?.default.clone();
+        let branch = self.store.ref_table(&view)?.default.clone();
         // Commits that a forced push replaced are not advertised in any form.
-        let shown = self.volume.repo().get_ref(&branch);
-        let replaced = self
-            .volume
-            .graph(&*view.stage)
-            .range(&haves, shown.as_slice())?;
-        let haves = haves
-            .into_iter()
-            .filter(|id| !replaced.contains(id))
-            .collect();
+        let shown = self.store.repo.get_ref(&branch);
+        let graph = self.store.graph(&*view.stage);
+        let replaced = graph.range(&haves, shown.as_slice())?;
+        haves.retain(|id| !replaced.contains(id));
         Ok(PushAdvertisement {
             branch,
             value,
@@ -109,10 +86,11 @@ impl VolumeWorker<'_> {
         })
     }
 
-    fn note_fetch(&mut self, fetch: &FetchReport) -> VolumeResult<()> {
+    /// Moves the position of the clone that is receiving a pack.
+    pub(in crate::volume) fn note_fetch(&mut self, fetch: &FetchReport) -> VolumeResult<()> {
         self.drop_replaced_history()?;
-        let (volume, view) = (self.volume, self.volume.view());
-        let graph = volume.graph(&*view.stage);
+        let view = self.store.view();
+        let graph = self.store.graph(&*view.stage);
         let tips = self.track_pushed_tips(&view)?;
         let mut commits = Vec::new();
         for id in &fetch.wants {
@@ -121,7 +99,10 @@ impl VolumeWorker<'_> {
             }
         }
         // The clone's new position is the latest commit of the default branch that it receives.
-        let shown = volume.repo().get_ref(&volume.ref_table(&view)?.default);
+        let shown = self
+            .store
+            .repo
+            .get_ref(&self.store.ref_table(&view)?.default);
         let mut shared = shown;
         if let Some(oldest_missing) = graph.range(shown.as_slice(), &commits)?.last() {
             let parents = graph.node(*oldest_missing)?.parents;
@@ -131,14 +112,14 @@ impl VolumeWorker<'_> {
                 .find(|id| fetch.wants.contains(id));
             shared = wanted.or_else(|| parents.first().copied());
         }
-        let clients = &mut self.pushes.clients;
+        let clients = &mut self.state.clients;
         clients.remember_served(&graph.independent(&commits)?);
         if let Some(commit) = shared
             && graph.contains(commit, &tips)?
         {
             clients.advance(graph, commit, fetch)?;
         }
-        clients.save(volume);
+        clients.save(self.store);
         Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::ReceiverSession;
 use super::import::BranchUpdate;
 use super::verdict::check_folder_can_show;
 use crate::base::ref_name::{self, BRANCHES};
@@ -10,8 +11,7 @@ use crate::model::merge::unrecorded::UnrecordedCommits;
 use crate::model::record::ref_markers::{DEFAULT, MAIN, put_note};
 use crate::storage::git::objects::MemoryStore;
 use crate::volume::view::View;
-use crate::volume::worker::VolumeWorker;
-use crate::volume::{RefVerdict, Volume, VolumeResult};
+use crate::volume::{RefVerdict, VolumeResult};
 
 /// Returns whether the next pushed branch becomes the default branch.
 pub(super) fn is_undecided(view: &View, table: &RefTable) -> bool {
@@ -24,31 +24,18 @@ pub(super) fn choose_first(names: &BTreeSet<String>) -> Option<&String> {
     branches.min_by_key(|name| (*name != MAIN, *name != "refs/heads/master"))
 }
 
-impl Volume {
+impl ReceiverSession<'_> {
     /// Makes the folder show another branch. The previous default becomes an ordinary branch.
-    ///
-    /// # Errors
-    /// If the store or the journal fails. The inner error explains why the branch is unsuitable.
-    pub fn set_default_branch(&self, branch: &str) -> VolumeResult<RefVerdict> {
-        let name = format!(
-            "{BRANCHES}{}",
-            branch.strip_prefix(BRANCHES).unwrap_or(branch)
-        );
-        let verdict = self.run_on_worker(move |worker| worker.switch_default(&name))?;
-        self.wait_for_invalidations();
-        verdict
-    }
-}
-
-impl VolumeWorker<'_> {
-    fn switch_default(&mut self, name: &str) -> VolumeResult<RefVerdict> {
+    pub(in crate::volume) fn switch_default(&mut self, branch: &str) -> VolumeResult<RefVerdict> {
+        let short = branch.strip_prefix(BRANCHES).unwrap_or(branch);
+        let name = &format!("{BRANCHES}{short}");
         if let Err(why) = ref_name::check(name) {
             return Ok(Err(why));
         }
-        self.commit(true)?;
+        self.writer.commit(true)?;
         let (view, previous) = self.export_current_view()?;
-        let table = self.volume.ref_table(&view)?;
-        if table.default == name && !is_undecided(&view, &table) {
+        let table = self.store.ref_table(&view)?;
+        if table.default == *name && !is_undecided(&view, &table) {
             return Ok(Ok(()));
         }
         let target = table.visible.get(name).map(|entry| entry.to);
@@ -71,12 +58,9 @@ impl VolumeWorker<'_> {
         updates.insert(table.default.clone(), previous);
         updates.insert(name.to_owned(), None);
         let stage = MemoryStore::over(view.stage.clone());
-        let mut changes = table.plan_updates(self.volume.graph(&stage), updates)?;
-        changes.push(
-            table
-                .stored
-                .replace_all(DEFAULT, Some(put_note(&stage, name, target)?)),
-        );
+        let mut changes = table.plan_updates(self.store.graph(&stage), updates)?;
+        let note = put_note(&stage, name, target)?;
+        changes.push(table.stored.replace_all(DEFAULT, Some(note)));
         let update = target.map(|commit| BranchUpdate {
             commit,
             base: view.clone(),
@@ -84,7 +68,7 @@ impl VolumeWorker<'_> {
             forced: true,
         });
         self.record_push(&view, &stage, changes, update.as_ref())?;
-        self.promote_lfs_pointers()?;
+
         Ok(Ok(()))
     }
 }

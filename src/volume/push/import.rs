@@ -1,24 +1,25 @@
 //! Turns a commit pushed to the default branch into records and into the next content commit.
 
-use super::lineage::note_replaced;
+use super::ReceiverSession;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::pushed_tree::have_same_files;
+use crate::model::merge::git_import;
 use crate::model::merge::retarget::retarget;
 use crate::model::merge::unrecorded::UnrecordedCommits;
-use crate::model::merge::{git_import, project, view as merge_view};
-use crate::model::record::change;
 use crate::model::record::change::RecordChange;
 use crate::model::record::commit as record_commit;
 use crate::model::record::commit::UnrecordedCommit;
 use crate::model::record::git_commit;
 use crate::model::record::model::FileKind;
+use crate::model::record::ref_markers::note_replaced;
 use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
 use crate::storage::git::objects::MemoryStore;
+use crate::volume::VolumeResult;
 use crate::volume::chain::{self, CommitRequest, PreparedCommit};
-use crate::volume::dots::HeadAncestry;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
+
+/// The message of a content commit that joins a push with the folder's commits.
+pub(super) const MERGE_MESSAGE: &str = "merge a push";
 
 /// An accepted update of the default branch.
 pub(super) struct BranchUpdate {
@@ -40,26 +41,27 @@ pub(super) struct ImportOutcome {
     pub(super) files: Vec<(FileId, Dot, Oid)>,
 }
 
-impl BranchUpdate {
+impl ReceiverSession<'_> {
     /// Applies the update to `next`, which starts as a commit without changes on `view`.
     pub(super) fn import(
         &self,
-        volume: &Volume,
+        update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
         next: &mut PreparedCommit,
     ) -> VolumeResult<ImportOutcome> {
-        let changes = self.file_changes(volume, view, stage)?;
-        apply_changes(volume, view, stage, &changes, next)?;
-        next.unrecorded.clone_from(&self.ahead.commits);
-        let mut parents = vec![self.commit];
-        if !self.forced {
-            parents.extend(view.heads.iter().filter_map(|head| head.content));
+        let changes = self.file_changes(update, view, stage)?;
+        self.store.apply(view, stage, &changes, next)?;
+        next.unrecorded.clone_from(&update.ahead.commits);
+        let mut parents = vec![update.commit];
+        if !update.forced {
+            parents.extend(view.contents());
         }
-        mint_content(volume, stage, next, parents)?;
+        self.store
+            .merge_content(stage, next, parents, MERGE_MESSAGE)?;
 
         let mut pusher_state = None;
-        if next.content != Some(self.commit) {
+        if next.content != Some(update.commit) {
             let request = CommitRequest {
                 stamp: next.stamp,
                 births: next.births,
@@ -67,23 +69,18 @@ impl BranchUpdate {
                 message: "",
             };
             next.keep_commit = chain::create_keep_commit(view, stage, next.content, &request)?;
-            if self.base.state != view.state {
-                pusher_state = Some(self.store_pusher_state(
-                    volume,
-                    view,
-                    stage,
-                    &changes,
-                    (next.stamp, next.content),
-                )?);
+            if update.base.state != view.state {
+                let real = (next.stamp, next.content);
+                pusher_state = Some(self.store_pusher_state(update, view, stage, &changes, real)?);
             }
         }
-        let refs = &volume.ref_table(view)?.stored;
+        let refs = &self.store.ref_table(view)?.stored;
         let mut markers = vec![
-            refs.replace_all(PUSHED, Some(self.commit)),
+            refs.replace_all(PUSHED, Some(update.commit)),
             refs.replace_all(PUSHED_STATE, pusher_state),
         ];
-        if self.forced {
-            let note = note_replaced(volume.graph(stage), refs, view.commit, self.commit)?;
+        if update.forced {
+            let note = note_replaced(self.store.graph(stage), refs, view.commit, update.commit)?;
             markers.push(refs.replace_all(REPLACED, Some(note)));
         }
         let written = changes.iter().filter(|c| c.kind() == Some(FileKind::File));
@@ -97,21 +94,21 @@ impl BranchUpdate {
     /// Returns what the pusher changed, as changes that apply to both the base and `view`.
     pub(super) fn file_changes(
         &self,
-        volume: &Volume,
+        update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
     ) -> VolumeResult<Vec<RecordChange>> {
-        stage.absorb(&self.base.stage);
-        let src = volume.source_of(stage);
-        let tree = git_commit::read(stage, &self.commit)?.tree;
-        let tree = volume.import_tree(stage, &self.base, tree)?;
+        stage.absorb(&update.base.stage);
+        let src = self.store.source_of(stage);
+        let tree = git_commit::read(stage, &update.commit)?.tree;
+        let tree = self.export.import_tree(stage, &update.base, tree)?;
         let pushed = git_import::PushedCommit {
-            base: &self.base.state,
-            base_tree: self.base.tree,
-            commit: self.commit,
+            base: &update.base.state,
+            base_tree: update.base.tree,
+            commit: update.commit,
             tree,
             current: &view.state,
-            unrecorded: &self.ahead,
+            unrecorded: &update.ahead,
         };
         let intended = git_import::import_commit(src, pushed)?;
         for path in intended.refused {
@@ -121,12 +118,8 @@ impl BranchUpdate {
                 "a pushed path cannot be shown in mounts and exists only in git"
             );
         }
-        Ok(retarget(
-            src,
-            &self.base.state,
-            &view.state,
-            intended.changes,
-        )?)
+        let base = &update.base.state;
+        Ok(retarget(src, base, &view.state, intended.changes)?)
     }
 
     /// Stores the base with the pushed changes alone, as the base of the pusher's next push.
@@ -135,43 +128,40 @@ impl BranchUpdate {
     /// dots as the versions in the real commit `stamp`.
     pub(super) fn store_pusher_state(
         &self,
-        volume: &Volume,
+        update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
         changes: &[RecordChange],
         (stamp, content): (Stamp, Option<Oid>),
     ) -> VolumeResult<Oid> {
-        let mut alone = PreparedCommit::checkpoint(&self.base, stamp, 0);
-        apply_changes(volume, view, stage, changes, &mut alone)?;
-        mint_content(volume, stage, &mut alone, vec![self.commit])?;
+        let mut alone = PreparedCommit::checkpoint(&update.base, stamp, 0);
+        self.store.apply(view, stage, changes, &mut alone)?;
+        self.store
+            .merge_content(stage, &mut alone, vec![update.commit], MERGE_MESSAGE)?;
         // Under the real dot, the state would claim to have seen the folder writes before the
         // push. Real branch ids are odd, so the even neighbor is free.
         let branch = BranchId(stamp.branch.0 & !1);
-        let seen = record_commit::join_seen([&self.base.seen()[..], &[(branch, stamp.seq)]]);
+        let seen = record_commit::join_seen([&update.base.seen()[..], &[(branch, stamp.seq)]]);
         // Listing the pushes as carried makes a join drop the versions that later pushes replaced.
         let push = content.map(|content| UnrecordedCommit {
             dot: stamp.dot(),
             content,
         });
-        let earlier = self
-            .base
-            .heads
-            .iter()
-            .map(|head| head.unrecorded.as_slice());
+        let earlier = update.base.heads.iter().map(|it| &it.unrecorded[..]);
         let carried = record_commit::join_unrecorded(
-            earlier.chain([push.as_slice(), &self.ahead.commits]),
+            earlier.chain([push.as_slice(), &update.ahead.commits]),
             &seen,
         );
         let head = record_commit::RecordHeader {
             stamp: Stamp { branch, ..stamp },
-            node: volume.node(),
+            node: self.store.author.node,
             content: alone.content,
             files_created: 0,
             seen,
             unrecorded: carried,
             frontier: 0,
         };
-        let frontier = self.base.heads.iter().map(|head| head.id).collect();
+        let frontier = update.base.head_ids();
         let new = record_commit::NewRecordCommit {
             head,
             state: alone.state,
@@ -180,61 +170,4 @@ impl BranchUpdate {
         };
         Ok(record_commit::encode(stage, new)?)
     }
-}
-
-/// Applies changes to the state and the tree of `next`.
-pub(in crate::volume) fn apply_changes(
-    volume: &Volume,
-    view: &View,
-    stage: &MemoryStore,
-    changes: &[RecordChange],
-    next: &mut PreparedCommit,
-) -> VolumeResult<()> {
-    let src = volume.source_of(stage);
-    let dots = HeadAncestry::new(volume.repo().clone(), &view.heads);
-    let state = change::apply(src, &dots, &next.state, next.stamp, changes)?;
-    next.tree = project::project(src, Some((&next.state, next.tree)), &state)?;
-    next.state = state;
-    Ok(())
-}
-
-/// Gives `next` a content commit on `parents`. A parent that contains the other parents and has
-/// the same files is used as it is.
-pub(super) fn mint_content(
-    volume: &Volume,
-    stage: &MemoryStore,
-    next: &mut PreparedCommit,
-    parents: Vec<Oid>,
-) -> VolumeResult<()> {
-    mint_content_with(volume, stage, next, parents, "merge a push")
-}
-
-/// Like [`mint_content`], with the message of the commit.
-pub(in crate::volume) fn mint_content_with(
-    volume: &Volume,
-    stage: &MemoryStore,
-    next: &mut PreparedCommit,
-    parents: Vec<Oid>,
-    message: &str,
-) -> VolumeResult<()> {
-    if let [only] = volume.graph(stage).independent(&parents)?[..] {
-        let tree = git_commit::read(stage, &only)?.tree;
-        if have_same_files(stage, tree, next.tree)? {
-            (next.content, next.tree) = (Some(only), tree);
-            return Ok(());
-        }
-    }
-    let author = volume.author();
-    let new = merge_view::NewContentCommit {
-        tree: next.tree,
-        parents,
-        dot: next.stamp.dot(),
-        name: &author.name,
-        email: &author.email(),
-        seconds: volume.commit_context().author_seconds(next.stamp),
-        message,
-        placed: Vec::new(),
-    };
-    next.content = Some(merge_view::write_content_commit(stage, new)?);
-    Ok(())
 }

@@ -7,7 +7,8 @@ use crate::base::id::Oid;
 use crate::base::ref_update::FetchReport;
 use crate::model::record::commit_graph::CommitGraph;
 use crate::storage::git::objects::ObjectStore;
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::VolumeResult;
+use crate::volume::store::VolumeStore;
 
 const FILE_NAME: &str = "git-clients";
 /// Most clones that are tracked, and most served commits that are remembered.
@@ -31,13 +32,13 @@ pub(super) struct ClientPositions {
 }
 
 impl ClientPositions {
-    pub(super) fn load(volume: &Volume) -> Self {
-        let text = std::fs::read_to_string(volume.dir().join(FILE_NAME)).unwrap_or_default();
-        Self::parse(&text, &**volume.repo()).unwrap_or_else(|| {
-            let table = volume.ref_table(&volume.view());
+    pub(super) fn load(store: &VolumeStore) -> Self {
+        let text = std::fs::read_to_string(store.dir.join(FILE_NAME)).unwrap_or_default();
+        Self::parse(&text, &*store.repo).unwrap_or_else(|| {
+            let table = store.ref_table(&store.view());
             let was_served = table
                 .ok()
-                .and_then(|table| volume.repo().get_ref(&table.default));
+                .and_then(|table| store.repo.get_ref(&table.default));
             Self {
                 served: was_served.into_iter().collect(),
                 uncounted: was_served.is_some(),
@@ -68,13 +69,13 @@ impl ClientPositions {
         })
     }
 
-    pub(super) fn save(&self, volume: &Volume) {
+    pub(super) fn save(&self, store: &VolumeStore) {
         let (positions, served) = (join_ids(&self.positions), join_ids(&self.served));
         let text = format!(
             "{}\n{positions}\n{served}\n{}\n{}\n",
             self.epoch, self.uncounted, self.shallow
         );
-        if let Err(error) = std::fs::write(volume.dir().join(FILE_NAME), text) {
+        if let Err(error) = std::fs::write(store.dir.join(FILE_NAME), text) {
             tracing::debug!(%error, "cannot save the positions of git clients");
         }
     }

@@ -3,59 +3,49 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use super::PushReceiver;
 use super::positions::ClientPositions;
+use crate::base::id::FileId;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
+use crate::base::sync::lock;
 use crate::model::record::commit as record_commit;
-use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::removal::HistoryRemovals;
 use crate::storage::git::objects::ObjectStore;
+use crate::volume::VolumeResult;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
 
 /// What the volume's thread remembers between pushes.
-#[derive(Debug)]
-pub(in crate::volume) struct PushState {
+#[derive(Debug, Default)]
+pub(super) struct PushState {
+    /// The files that the last push wrote.
+    pub(super) written: Vec<(FileId, Dot, Oid)>,
     pub(super) records: ContentIndex,
     pub(super) clients: ClientPositions,
     pub(super) lineage: LineageCache,
 }
 
-impl PushState {
-    pub(in crate::volume) fn load(volume: &Volume) -> Self {
-        Self {
-            records: ContentIndex::default(),
-            clients: ClientPositions::load(volume),
-            lineage: LineageCache::default(),
-        }
-    }
-
+impl PushReceiver {
     /// Forgets the commits that a prune has removed, and the clones that are older than the cut.
-    pub(in crate::volume) fn forget_removed(
-        &mut self,
-        volume: &Volume,
-        gaps: &HistoryGaps,
-    ) -> VolumeResult<()> {
-        (self.records, self.lineage) = Default::default();
-        let repo = &**volume.repo();
-        self.clients
-            .served
-            .retain(|id| repo.has(id).unwrap_or(false));
-        self.clients
-            .positions
-            .retain(|id| repo.has(id).unwrap_or(false));
-        if let Some(point) = gaps.points.first()
+    pub(in crate::volume) fn forget_pruned(&self, removals: &HistoryRemovals) -> VolumeResult<()> {
+        let (repo, state) = (&*self.store.repo, &mut *lock(&self.state));
+        (state.records, state.lineage) = Default::default();
+        let clients = &mut state.clients;
+        clients.served.retain(|id| repo.has(id).unwrap_or(false));
+        clients.positions.retain(|id| repo.has(id).unwrap_or(false));
+        if let Some(point) = removals.points.first()
             && let Some(content) = record_commit::decode(repo, &point.commit)?.head.content
         {
-            let (graph, oldest) = (volume.graph(repo), volume.exported(content)?);
+            let (graph, oldest) = (self.store.graph(repo), self.export.commit(content)?);
             // A position after a forced push or a purge shares no history with the cut.
             let is_older =
                 |id: &Oid| *id != oldest && graph.contains(oldest, &[*id]).unwrap_or(true);
             let is_snapshot = |id: &Oid| *id != oldest && repo.is_shallow(id);
-            self.clients
+            clients
                 .positions
                 .retain(|id| !is_older(id) && !is_snapshot(id));
         }
-        self.clients.save(volume);
+        clients.save(&self.store);
         Ok(())
     }
 }
@@ -72,7 +62,7 @@ impl ContentIndex {
     /// Adds the history of the view. A failure leaves the index unchanged.
     pub(super) fn extend(&mut self, view: &View) -> VolumeResult<()> {
         let mut new = Self::default();
-        let mut queue: VecDeque<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let mut queue: VecDeque<Oid> = view.head_ids().into();
         while let Some(id) = queue.pop_front() {
             if self.indexed.contains(&id) || !new.indexed.insert(id) {
                 continue;

@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 
+use super::PushReceiver;
+use super::ReceiverSession;
 use super::default_branch::is_undecided;
 use crate::base::id::Oid;
 use crate::storage::git::objects::ObjectStore;
-use crate::volume::worker::VolumeWorker;
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::VolumeResult;
 
 /// Where a commit of another repository stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,32 +22,17 @@ pub enum UpstreamRelation {
     Ahead(Vec<Oid>),
 }
 
-impl Volume {
-    /// Finds out where a commit stands.
-    ///
-    /// # Errors
-    /// Fails if the store does.
-    pub fn relation_to(&self, commit: Oid) -> VolumeResult<UpstreamRelation> {
-        self.repo.refresh();
-        if !self.repo.has(&commit)? {
-            return Ok(UpstreamRelation::Unknown);
+impl PushReceiver {
+    /// Returns whether the repository has a commit. If so, reads and exports the history, which for
+    /// a long history must not hold up the volume's thread.
+    pub(in crate::volume) fn load_history_of(&self, commit: Oid) -> VolumeResult<bool> {
+        self.store.repo.refresh();
+        if !self.store.repo.has(&commit)? {
+            return Ok(false);
         }
-        self.export_heads()?;
-        // Reading a long history for the first time must not hold up the volume's thread.
-        self.graph(&*self.repo).node(commit)?;
-        self.run_on_worker(move |worker| worker.relation_to(commit))?
-    }
-
-    /// Returns whether the default branch has the commit `seen`, which a server's branch had before
-    /// it moved to `tip`, although `tip` lacks that commit.
-    ///
-    /// # Errors
-    /// Fails if the store does.
-    pub fn would_push_back(&self, seen: Oid, tip: Oid) -> VolumeResult<bool> {
-        Ok(seen != tip
-            && self.relation_to(seen)? == UpstreamRelation::Included
-            && self.repo.has(&tip)?
-            && !self.graph(&*self.repo).contains(tip, &[seen])?)
+        self.export.catch_up()?;
+        self.store.graph(&*self.store.repo).node(commit)?;
+        Ok(true)
     }
 
     /// Returns the full name of the default branch, or `None` while the next push decides it.
@@ -54,27 +40,25 @@ impl Volume {
     /// # Errors
     /// Fails if the refs cannot be read.
     pub fn decided_branch(&self) -> VolumeResult<Option<String>> {
-        let view = self.view();
-        let table = self.ref_table(&view)?;
+        let view = self.store.view();
+        let table = self.store.ref_table(&view)?;
         Ok((!is_undecided(&view, &table)).then(|| table.default.clone()))
     }
 }
 
-impl VolumeWorker<'_> {
-    fn relation_to(&mut self, commit: Oid) -> VolumeResult<UpstreamRelation> {
+impl ReceiverSession<'_> {
+    /// Finds out where a stored commit stands.
+    pub(in crate::volume) fn relation_to(&mut self, commit: Oid) -> VolumeResult<UpstreamRelation> {
         self.drop_replaced_history()?;
-        let (volume, view) = (self.volume, self.volume.view());
+        let view = self.store.view();
         if self.is_on_default_branch(&view, commit)? {
             return Ok(UpstreamRelation::Included);
         }
-        let (graph, mut tips) = (volume.graph(&*view.stage), self.pushed_tips(&view)?);
-        let replaced = volume
-            .ref_table(&view)?
-            .stored
-            .replaced_commits(graph.objs)?;
-        let replaced: HashSet<Oid> = replaced.into_iter().collect();
-        let content = [volume.content_behind(commit)?];
-        let heads: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let (graph, mut tips) = (self.store.graph(&*view.stage), self.pushed_tips(&view)?);
+        let refs = &self.store.ref_table(&view)?.stored;
+        let replaced = HashSet::<Oid>::from_iter(refs.replaced_commits(graph.objs)?);
+        let content = [self.export.content_behind(commit)?];
+        let heads = view.head_ids();
         // The record commits reach everything that the volume ever had.
         if !replaced.is_empty()
             && graph.range(&content, &heads)?.is_empty()

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::ReceiverSession;
 use super::{RefVerdict, default_branch};
 use crate::base::id::Oid;
 use crate::base::name::SNAPSHOT_DIR_NAME;
@@ -10,7 +11,6 @@ use crate::model::merge::pushed_tree::{REPEATED_PATHS_MAX, count_repeated_paths}
 use crate::model::merge::ref_table::RefTable;
 use crate::model::record::{git_commit, git_tree};
 use crate::volume::view::View;
-use crate::volume::worker::VolumeWorker;
 use crate::volume::{RequestedRefUpdate, VolumeResult};
 
 /// The decision on a whole push.
@@ -21,7 +21,7 @@ pub(super) struct PushDecision {
     pub(super) default: Option<String>,
 }
 
-impl VolumeWorker<'_> {
+impl ReceiverSession<'_> {
     pub(super) fn decide_push(
         &mut self,
         view: &View,
@@ -29,7 +29,7 @@ impl VolumeWorker<'_> {
         updates: &[RequestedRefUpdate],
         atomic: bool,
     ) -> VolumeResult<PushDecision> {
-        let graph = self.volume.graph(&*view.stage);
+        let graph = self.store.graph(&*view.stage);
         let decided = (!default_branch::is_undecided(view, table)).then_some(&table.default);
         let mut taken: BTreeSet<String> = table.visible.keys().chain(decided).cloned().collect();
         let mut named = BTreeSet::new();
@@ -46,7 +46,7 @@ impl VolumeWorker<'_> {
                     "cannot update ref '{name}': trying to write non-commit object {new} to branch '{name}'"
                 ))
             } else if let Some(new) = update.new
-                && let Some(blob) = self.volume.find_purged_below(view, table, new)?
+                && let Some(blob) = self.remover.find_purged_below(view, table, new)?
             {
                 Err(format!(
                     "these commits would bring back content that was purged (blob {blob}). \
@@ -97,20 +97,20 @@ impl VolumeWorker<'_> {
                     .to_owned(),
             ));
         };
-        let graph = self.volume.graph(&*view.stage);
+        let graph = self.store.graph(&*view.stage);
         let tips = self.track_pushed_tips(view)?;
         let is_current = match update.old {
             None => graph.contains(new, &tips)?,
             Some(old) if !graph.is_commit(old)? || !graph.contains(old, &tips)? => false,
             // After a rewind, the replaced commit still contains the pushed tip.
-            Some(old) => self.pushes.clients.holds(old) || self.is_on_default_branch(view, old)?,
+            Some(old) => self.state.clients.holds(old) || self.is_on_default_branch(view, old)?,
         };
         if is_current {
             return self.check_clone_age(view, update.old, new);
         }
         let mut refusal = describe_stale(update, tips.first().copied().or(view.commit));
         if update.old.is_none() {
-            self.pushes.clients.reveal_once();
+            self.state.clients.reveal_once();
             refusal += ", or repeat the push if it was forced";
         }
         Ok(Err(refusal))

@@ -162,7 +162,7 @@ pub(in crate::volume) fn keep_temporary_files_local(
              `cellfs ignore` lists their paths",
             kept.join(", ")
         );
-        volume.set_warning("interrupted save", Some(text));
+        volume.warnings.set("interrupted save", Some(text));
     }
     Ok(())
 }

@@ -341,11 +341,18 @@ impl MergeTestWorld {
         intent::link(self.intent_context(state), &tree[from], target, ids).expect("reads")
     }
 
-    /// Returns the changes for a save-by-rename.
+    /// Returns the changes that a mount commits for a save-by-rename; see `src/fs/save.rs`.
     fn save(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
-        let fresh = self.fresh();
         let tree = self.tree(state);
-        intent::save_over(self.intent_context(state), &tree[from], &tree[to], fresh).expect("reads")
+        let (new, old) = (&tree[from], &tree[to]);
+        if !(intent::is_plain_file(new) && intent::is_plain_file(old)) {
+            return self.rename(state, from, to);
+        }
+        let (fresh, ctx) = (self.fresh(), self.intent_context(state));
+        let written = intent::write_over(ctx, (old.id(), old), (new.kind, new.blob), fresh);
+        [intent::delete(ctx, new), written]
+            .map(|it| it.expect("reads"))
+            .concat()
     }
 
     /// Returns the changes for creating a symbolic link.

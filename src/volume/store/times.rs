@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::view::View;
-use super::{Volume, VolumeResult};
+use super::VolumeStore;
 use crate::base::clock;
 use crate::base::commit_time::{ArrivingCommit, CommitTimes};
 use crate::base::id::{NodeId, Oid};
@@ -17,6 +16,8 @@ use crate::base::sync::lock;
 use crate::model::merge::view::time_of_content;
 use crate::model::record::commit;
 use crate::model::record::git_commit::GitCommit;
+use crate::volume::VolumeResult;
+use crate::volume::view::View;
 
 /// Commits that arrive this soon after a start were made while the node was off.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
@@ -45,17 +46,16 @@ impl Default for ArrivalWatch {
     }
 }
 
-impl Volume {
+impl VolumeStore {
     /// Returns the times of the commits, including all commits of the current view.
-    #[must_use]
-    pub fn commit_times(&self) -> &CommitTimes {
+    pub(in crate::volume) fn commit_times(&self) -> &CommitTimes {
         self.observe_arrivals();
         self.repo.commit_times()
     }
 
     /// Returns the time of a commit with files. A git client's commit has its own date, unless that
     /// date is in the future.
-    pub(super) fn content_time_ms(&self, commit: &GitCommit) -> u64 {
+    pub(in crate::volume) fn content_time_ms(&self, commit: &GitCommit) -> u64 {
         let date_ms = u64::try_from(commit.seconds()).unwrap_or(0);
         let own = time_of_content(commit, self.repo.commit_times());
         own.map_or_else(
@@ -85,7 +85,7 @@ impl Volume {
     }
 
     /// Reads the clock, and records the commits that the view has gained.
-    pub(super) fn observe_arrivals(&self) {
+    pub(in crate::volume) fn observe_arrivals(&self) {
         let mut observed = lock(&self.arrivals.observed);
         let (view, times) = (self.view(), self.repo.commit_times());
         if view.heads.iter().map(|it| &it.id).eq(observed.iter()) {
@@ -98,14 +98,14 @@ impl Volume {
         });
         let is_catching_up = self.arrivals.opened.elapsed() < CATCH_UP_TIME;
         times.update(|log| log.record(&commits, &view.seen(), clock::now_ms(), is_catching_up));
-        *observed = view.heads.iter().map(|it| it.id).collect();
+        *observed = view.head_ids();
     }
 
     /// Returns the commits of a view that have no time yet, in ascending stamp order.
     fn read_new_commits(&self, view: &View) -> VolumeResult<Vec<ArrivingCommit>> {
         let (objs, times) = (&*view.stage, self.repo.commit_times());
         let skews_ms = lock(&self.arrivals.skews_ms).clone();
-        let mut stack: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let mut stack = view.head_ids();
         let (mut stamps, mut found) = (HashMap::new(), Vec::new());
         while let Some(id) = stack.pop() {
             if stamps.contains_key(&id) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{HistoryGaps, oid_list};
+use super::{HistoryRemovals, oid_list};
 use crate::base::id::Oid;
 use crate::model::record::model::oid_bytes;
 use crate::model::record::refs::RefValue;
@@ -54,7 +54,7 @@ pub struct PurgeFindings {
     pub versions: BTreeSet<UnlistedVersion>,
 }
 
-impl HistoryGaps {
+impl HistoryRemovals {
     /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has none.
     #[must_use]
     pub fn findings_beside(&self, purge: &RefValue) -> Option<&PurgeFindings> {
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
     use crate::base::id::BranchId;
     use crate::base::stamp::{Hlc, Stamp};
-    use crate::model::record::gaps::PurgeOrder;
+    use crate::model::record::removal::PurgeOrder;
 
     fn id(n: u8) -> Oid {
         Oid::from([n; 20])
@@ -158,7 +158,7 @@ mod tests {
     }
 
     /// Purge 1 lists blob 100. Commit 2 extends the purge and keeps a copy of that blob.
-    fn gaps_with(later_blob: u8) -> HistoryGaps {
+    fn removals_with(later_blob: u8) -> HistoryRemovals {
         let purge = |n, blob| {
             let blobs = vec![id(blob)];
             let order = PurgeOrder {
@@ -180,19 +180,19 @@ mod tests {
             versions: [kept].into(),
         };
         let purges = vec![purge(3, later_blob), purge(2, 101), purge(1, 100)];
-        let mut gaps = HistoryGaps::new(Vec::new(), purges);
-        gaps.findings = vec![(note(2), findings)];
-        gaps
+        let mut removals = HistoryRemovals::new(Vec::new(), purges);
+        removals.findings = vec![(note(2), findings)];
+        removals
     }
 
     #[test]
     fn kept_version_stays_until_a_later_purge_lists_it() {
-        let unrelated = gaps_with(102);
+        let unrelated = removals_with(102);
         assert_eq!(unrelated.spared_blobs(), [id(100)].into());
         assert_eq!(unrelated.parts_of(id(1)), [id(1), id(2)].into());
         assert_eq!(unrelated.parts_of(id(3)), [id(3)].into());
 
-        let removed = gaps_with(100);
+        let removed = removals_with(100);
         assert_eq!(removed.kept_versions().count(), 0);
         assert_eq!(removed.parts_of(id(1)), [id(1), id(2), id(3)].into());
     }

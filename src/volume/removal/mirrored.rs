@@ -9,16 +9,15 @@
 
 use std::collections::HashSet;
 
+use super::HistoryRemover;
 use super::kept::RecordOutline;
 use crate::base::id::Oid;
 use crate::model::cut_point::{CommitOutline, ancestry};
 use crate::model::record::RecordResult;
 use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::HistoryGaps;
-use crate::model::record::ref_markers::CUT;
-use crate::storage::git::objects::GappedStore;
+use crate::model::record::removal::HistoryRemovals;
+use crate::volume::VolumeResult;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
 
 /// What a node knows of the server of one mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +45,7 @@ fn commits_past(
     pushes: bool,
 ) -> RecordResult<HashSet<Oid>> {
     let (mut needed, mut past) = (HashSet::from([server]), HashSet::new());
+    // A push sends each unsent commit with its parents, so those parents must stay too.
     if pushes {
         for unsent in graph.range(tips, &[server])? {
             needed.extend(graph.node(unsent)?.parents.iter());
@@ -101,12 +101,12 @@ fn retreat(history: &[CommitOutline], passing: &[bool], wanted: usize) -> Option
     forks.filter(may_go).min()
 }
 
-impl Volume {
+impl HistoryRemover {
     /// Moves the point `wanted` back until it passes no mirror. Also returns the mirrors that keep
     /// an earlier state in this way.
     pub(super) fn limit_to_mirrors(
         &self,
-        (view, gaps): (&View, &HistoryGaps),
+        (view, removals): (&View, &HistoryRemovals),
         (records, history): RecordHistory<'_>,
         wanted: Option<usize>,
         mirrors: &[MirrorPosition],
@@ -114,19 +114,13 @@ impl Volume {
         let Some(wanted) = wanted.filter(|_| !mirrors.is_empty()) else {
             return Ok((wanted, Vec::new()));
         };
-        let export = |content| self.exported_in(&view.heads, content);
+        let export = |content| self.export.commit_in(&view.heads, content);
         let exports = records.iter().map(|it| it.content.map(export).transpose());
         let exports = exports.collect::<VolumeResult<Vec<_>>>()?;
-        let tips = view.heads.iter().filter_map(|it| it.content).map(export);
-        let tips = tips.collect::<VolumeResult<Vec<_>>>()?;
+        let tips = self.export.head_commits(view)?;
         // Until the prune, the repository has more history than the branch.
-        let graph = CommitGraph {
-            objs: &GappedStore {
-                objs: &*view.stage,
-                gaps: &gaps.objects,
-            },
-            cache: &GraphCache::default(),
-        };
+        let (objs, cache) = (removals.cut_store(&*view.stage), GraphCache::default());
+        let graph = cache.over(&objs);
         let (mut passing, mut holding) = (vec![false; history.len()], Vec::new());
         for mirror in mirrors {
             let flags = flag_passing(graph, history, (&tips, &exports), mirror)?;
@@ -148,12 +142,7 @@ impl Volume {
         point: Option<usize>,
         wanted: usize,
     ) -> VolumeResult<bool> {
-        let state_of = |record: &RecordOutline| {
-            record.state.refs(self.source(view)).map(|mut refs| {
-                refs.0.remove(CUT);
-                (record.state.ids, record.content, refs)
-            })
-        };
+        let state_of = |record: &RecordOutline| record.without_cuts(self.store.source(view));
         let removed_by =
             |point: Option<usize>| ancestry(history, point.map_or(&[], |at| &history[at].parents));
         let (expired, removed) = (removed_by(Some(wanted)), removed_by(point));
@@ -216,10 +205,8 @@ mod tests {
                 is_in_step,
                 ..MirrorPosition::default()
             };
-            let graph = CommitGraph {
-                objs: &self.objs,
-                cache: &GraphCache::default(),
-            };
+            let cache = GraphCache::default();
+            let graph = cache.over(&self.objs);
             let last = self.records.len() - 1;
             let commits = (self.exports[last].as_slice(), &self.exports[..]);
             let flags = flag_passing(graph, &self.records, commits, &mirror).unwrap();

@@ -1,8 +1,8 @@
-//! Tracks whether the local content of a large file counts as a replica.
+//! Tracks whether the local content of a large file counts as a copy: whether it is retained or cached.
 //!
 //! A file is *retained* once the node has had the complete content, whether written, added or
 //! fetched to keep. The content stays, even if partly damaged, until peers promise to keep a copy
-//! ([`crate::services::copies::promises::machine`]). A file is *cached* after peers have promised, or if the file is unwanted
+//! (`docs/dev/chunks.md`). A file is *cached* after peers have promised, or if the file is unwanted
 //! and was never complete locally. Cached content may be evicted at any time. The remaining files
 //! have no state: the download is in progress, or finished before the state was recorded.
 //!
@@ -34,42 +34,42 @@ const COMPACTION_SLACK: u64 = 4096;
 
 /// Whether the local content of a large file is evictable or counts as a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CopyState {
+enum ContentStatus {
     Cached,
     Retained,
 }
 
-fn encode_record(head: &Oid, state: Option<CopyState>) -> [u8; BODY_BYTES] {
+fn encode_record(head: &Oid, state: Option<ContentStatus>) -> [u8; BODY_BYTES] {
     let mut out = [0; BODY_BYTES];
     let [first, id @ ..] = &mut out;
     *first = match state {
         None => 0,
-        Some(CopyState::Cached) => 1,
-        Some(CopyState::Retained) => 2,
+        Some(ContentStatus::Cached) => 1,
+        Some(ContentStatus::Retained) => 2,
     };
     id.copy_from_slice(head.as_slice());
     out
 }
 
-fn decode_record(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<CopyState>)> {
+fn decode_record(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<ContentStatus>)> {
     let [first, id @ ..] = *body;
     let state = match first {
         0 => None,
-        1 => Some(CopyState::Cached),
-        2 => Some(CopyState::Retained),
+        1 => Some(ContentStatus::Cached),
+        2 => Some(ContentStatus::Retained),
         _ => return None,
     };
     Some((Oid::from(id), state))
 }
 
 #[derive(Debug)]
-struct CopyStateTable {
-    heads: HashMap<Oid, CopyState>,
+struct RetainedFileTable {
+    heads: HashMap<Oid, ContentStatus>,
     file: RecordFile<BODY_BYTES>,
 }
 
-impl CopyStateTable {
-    fn set(&mut self, head: Oid, state: Option<CopyState>) {
+impl RetainedFileTable {
+    fn set(&mut self, head: Oid, state: Option<ContentStatus>) {
         match state {
             Some(state) => drop(self.heads.insert(head, state)),
             None => drop(self.heads.remove(&head)),
@@ -77,20 +77,20 @@ impl CopyStateTable {
     }
 }
 
-/// Persistent map from manifest head to `CopyState`. See the module documentation.
+/// Persistent map from manifest head to `ContentStatus`. See the module documentation.
 #[derive(Debug)]
-pub(super) struct CopyStateLog {
-    list: Mutex<CopyStateTable>,
+pub(super) struct RetainedFileLog {
+    list: Mutex<RetainedFileTable>,
 }
 
-impl CopyStateLog {
+impl RetainedFileLog {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         let mut records = Vec::new();
         let file = RecordFile::open(path, *MAGIC, |body| {
             decode_record(body).map(|r| records.push(r))
         })?;
         let heads = HashMap::new();
-        let mut list = CopyStateTable { heads, file };
+        let mut list = RetainedFileTable { heads, file };
         for (head, state) in records {
             list.set(head, state);
         }
@@ -98,15 +98,15 @@ impl CopyStateLog {
         Ok(Self { list })
     }
 
-    fn list(&self) -> MutexGuard<'_, CopyStateTable> {
+    fn list(&self) -> MutexGuard<'_, RetainedFileTable> {
         lock(&self.list)
     }
 
-    fn state_of(&self, head: &Oid) -> Option<CopyState> {
+    fn state_of(&self, head: &Oid) -> Option<ContentStatus> {
         self.list().heads.get(head).copied()
     }
 
-    fn heads_in(&self, wanted: CopyState) -> Vec<Oid> {
+    fn heads_in(&self, wanted: ContentStatus) -> Vec<Oid> {
         let list = self.list();
         let found = list.heads.iter().filter(|(_, state)| **state == wanted);
         found.map(|(head, _)| *head).collect()
@@ -116,8 +116,8 @@ impl CopyStateLog {
     fn set(
         &self,
         heads: &[Oid],
-        state: Option<CopyState>,
-        of: fn(Option<CopyState>) -> bool,
+        state: Option<ContentStatus>,
+        of: fn(Option<ContentStatus>) -> bool,
     ) -> io::Result<()> {
         let mut list = self.list();
         let mut new: Vec<Oid> = heads.to_vec();
@@ -131,7 +131,7 @@ impl CopyStateLog {
             return Ok(());
         }
         // Update memory even if the write fails: a released copy must stop counting as a replica.
-        if state == Some(CopyState::Cached) {
+        if state == Some(ContentStatus::Cached) {
             new.iter().for_each(|h| list.set(*h, state));
         }
         write(&mut list, &new, state)?;
@@ -140,7 +140,11 @@ impl CopyStateLog {
     }
 }
 
-fn write(list: &mut CopyStateTable, new: &[Oid], state: Option<CopyState>) -> io::Result<()> {
+fn write(
+    list: &mut RetainedFileTable,
+    new: &[Oid],
+    state: Option<ContentStatus>,
+) -> io::Result<()> {
     let mut records: Vec<_> = new.iter().map(|head| encode_record(head, state)).collect();
     let is_long = list.file.records() > list.heads.len() as u64 + COMPACTION_SLACK;
     // After a failed write, memory may hold changes that the file lacks.
@@ -159,21 +163,21 @@ impl Volume {
     /// Returns whether the local content of a large file is only cached and may be evicted.
     #[must_use]
     pub fn is_cached_only(&self, head: &Oid) -> bool {
-        self.copy_states.state_of(head) == Some(CopyState::Cached)
+        self.retained.state_of(head) == Some(ContentStatus::Cached)
     }
 
     /// Returns whether a large file counts as a replica and must stay until peers promise to keep a
     /// copy.
     #[must_use]
     pub fn is_retained(&self, head: &Oid) -> bool {
-        self.copy_states.state_of(head) == Some(CopyState::Retained)
+        self.retained.state_of(head) == Some(ContentStatus::Retained)
     }
 
     /// Returns the manifest heads of the retained files. A commit marks a file before it stores the
     /// manifest, so this leaves out the marks of commits that are running or were interrupted.
     #[must_use]
     pub fn retained_files(&self) -> Vec<Oid> {
-        let mut heads = self.copy_states.heads_in(CopyState::Retained);
+        let mut heads = self.retained.heads_in(ContentStatus::Retained);
         heads.retain(|head| self.repo.has(head).unwrap_or(true));
         heads
     }
@@ -181,7 +185,7 @@ impl Volume {
     /// Returns the manifest heads of the cached-only files.
     #[must_use]
     pub fn cached_only_files(&self) -> Vec<Oid> {
-        self.copy_states.heads_in(CopyState::Cached)
+        self.retained.heads_in(ContentStatus::Cached)
     }
 
     /// Marks large files that the caller found incomplete as cached. Skips files retained since,
@@ -190,10 +194,10 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error. The files then have no state after a restart.
     pub fn mark_cached_unless_retained(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let unknown = |previous: Option<CopyState>| previous.is_none();
+        let unknown = |previous: Option<ContentStatus>| previous.is_none();
         Ok(self
-            .copy_states
-            .set(heads, Some(CopyState::Cached), unknown)?)
+            .retained
+            .set(heads, Some(ContentStatus::Cached), unknown)?)
     }
 
     /// Marks large files as cached. The caller must hold promises from peers to keep the files.
@@ -202,8 +206,8 @@ impl Volume {
     /// Fails on an I/O error. The files are then retained again after a restart.
     pub fn mark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
         Ok(self
-            .copy_states
-            .set(heads, Some(CopyState::Cached), |_| true)?)
+            .retained
+            .set(heads, Some(ContentStatus::Cached), |_| true)?)
     }
 
     /// Clears the cached state of large files, so fetched content is no longer evicted.
@@ -211,8 +215,8 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the states unchanged.
     pub fn unmark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let away = |previous| previous == Some(CopyState::Cached);
-        Ok(self.copy_states.set(heads, None, away)?)
+        let is_cached = |previous| previous == Some(ContentStatus::Cached);
+        Ok(self.retained.set(heads, None, is_cached)?)
     }
 
     /// Durably marks complete large files as retained. Skips cached-only files.
@@ -220,10 +224,10 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the states unchanged.
     pub fn mark_retained_unless_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let unknown = |previous: Option<CopyState>| previous.is_none();
+        let unknown = |previous: Option<ContentStatus>| previous.is_none();
         Ok(self
-            .copy_states
-            .set(heads, Some(CopyState::Retained), unknown)?)
+            .retained
+            .set(heads, Some(ContentStatus::Retained), unknown)?)
     }
 
     /// Durably marks a locally written or added large file as retained, regardless of the previous
@@ -233,8 +237,8 @@ impl Volume {
     /// Fails on an I/O error, leaving the state unchanged.
     pub fn mark_retained(&self, head: &Oid) -> VolumeResult<()> {
         Ok(self
-            .copy_states
-            .set(&[*head], Some(CopyState::Retained), |_| true)?)
+            .retained
+            .set(&[*head], Some(ContentStatus::Retained), |_| true)?)
     }
 }
 
@@ -248,55 +252,58 @@ mod tests {
         Oid::from([n; 20])
     }
 
-    fn all(a: &CopyStateLog, state: CopyState) -> Vec<Oid> {
+    fn all(a: &RetainedFileLog, state: ContentStatus) -> Vec<Oid> {
         let mut all = a.heads_in(state);
         all.sort();
         all
     }
 
-    fn any(_: Option<CopyState>) -> bool {
+    fn any(_: Option<ContentStatus>) -> bool {
         true
     }
 
-    const CACHED: Option<CopyState> = Some(CopyState::Cached);
-    const RETAINED: Option<CopyState> = Some(CopyState::Retained);
+    const CACHED: Option<ContentStatus> = Some(ContentStatus::Cached);
+    const RETAINED: Option<ContentStatus> = Some(ContentStatus::Retained);
 
     #[test]
     fn states_survive_restart_and_torn_tail_is_discarded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("away");
-        let a = CopyStateLog::open(path.clone()).unwrap();
+        let a = RetainedFileLog::open(path.clone()).unwrap();
         assert!(a.list().heads.is_empty() && !path.exists());
         a.set(&[head(1), head(2)], CACHED, any).unwrap();
         a.set(&[head(4), head(2)], RETAINED, any).unwrap();
         a.set(&[head(3), head(2)], CACHED, any).unwrap();
         a.set(&[head(1)], None, any).unwrap();
-        let again = CopyStateLog::open(path.clone()).unwrap();
-        assert_eq!(all(&again, CopyState::Cached), [head(2), head(3)]);
-        assert_eq!(all(&again, CopyState::Retained), [head(4)]);
+        let again = RetainedFileLog::open(path.clone()).unwrap();
+        assert_eq!(all(&again, ContentStatus::Cached), [head(2), head(3)]);
+        assert_eq!(all(&again, ContentStatus::Retained), [head(4)]);
         let whole = std::fs::read(&path).unwrap();
         for cut in 1..RECORD_BYTES {
             std::fs::write(&path, &whole[..whole.len() - cut]).unwrap();
-            let cut = CopyStateLog::open(path.clone()).unwrap();
-            assert_eq!(all(&cut, CopyState::Cached), [head(1), head(2), head(3)]);
+            let cut = RetainedFileLog::open(path.clone()).unwrap();
+            assert_eq!(
+                all(&cut, ContentStatus::Cached),
+                [head(1), head(2), head(3)]
+            );
             // New records must not be appended after the torn record.
             cut.set(&[head(9)], RETAINED, any).unwrap();
             cut.set(&[head(3)], None, any).unwrap();
-            let again = CopyStateLog::open(path.clone()).unwrap();
-            assert_eq!(all(&again, CopyState::Cached), [head(1), head(2)]);
-            assert_eq!(all(&again, CopyState::Retained), [head(4), head(9)]);
+            let again = RetainedFileLog::open(path.clone()).unwrap();
+            assert_eq!(all(&again, ContentStatus::Cached), [head(1), head(2)]);
+            assert_eq!(all(&again, ContentStatus::Retained), [head(4), head(9)]);
         }
         let mut other = whole;
         other[7] = b'9';
         std::fs::write(&path, other).unwrap();
-        assert!(CopyStateLog::open(path).is_err());
+        assert!(RetainedFileLog::open(path).is_err());
     }
 
     #[test]
     fn log_size_stays_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("away");
-        let a = CopyStateLog::open(path.clone()).unwrap();
+        let a = RetainedFileLog::open(path.clone()).unwrap();
         a.set(&[head(7)], CACHED, any).unwrap();
         let many: Vec<Oid> = (0..200).map(head).filter(|h| *h != head(7)).collect();
         for _ in 0..50 {
@@ -306,7 +313,7 @@ mod tests {
         let most = (COMPACTION_SLACK + 600) * RECORD_BYTES as u64;
         assert!(std::fs::metadata(&path).unwrap().len() < most);
         assert_eq!(
-            all(&CopyStateLog::open(path).unwrap(), CopyState::Cached),
+            all(&RetainedFileLog::open(path).unwrap(), ContentStatus::Cached),
             [head(7)]
         );
     }
@@ -315,7 +322,7 @@ mod tests {
     fn failed_write_never_marks_a_file_retained() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("none/away");
-        let a = CopyStateLog::open(path.clone()).unwrap();
+        let a = RetainedFileLog::open(path.clone()).unwrap();
         assert!(a.set(&[head(1)], CACHED, any).is_err());
         assert_eq!(a.state_of(&head(1)), CACHED, "it does not count any more");
         for state in [None, RETAINED] {
@@ -326,7 +333,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("none")).unwrap();
         a.set(&[head(1)], RETAINED, any).unwrap();
         a.set(&[head(2)], CACHED, any).unwrap();
-        let again = CopyStateLog::open(path).unwrap();
+        let again = RetainedFileLog::open(path).unwrap();
         assert_eq!(
             (again.state_of(&head(1)), again.state_of(&head(2))),
             (RETAINED, CACHED)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use gix::glob::wildmatch;
 
+use super::HistoryRemover;
 use super::live::{LiveObjects, PurgedBlobs};
 use crate::base::id::Oid;
 use crate::base::ref_name::{self, BRANCHES, TAGS};
@@ -15,20 +16,22 @@ use crate::base::stamp::Stamp;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::commit;
 use crate::model::record::commit::RecordCommit;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::{
-    AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryGaps, stand_in,
-};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::model::{FileKind, Record};
+use crate::model::record::ref_markers::CUT;
 use crate::model::record::ref_markers::{DEFAULT, PUSHED, PUSHED_STATE};
+use crate::model::record::refs::VolumeRefs;
+use crate::model::record::removal::{
+    AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryRemovals, stand_in,
+};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, git_commit, refs, trie};
 use crate::storage::chunk::manifest;
 use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{GappedStore, ObjectGaps, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
+use crate::volume::VolumeResult;
 use crate::volume::export::ExportStatus;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
 
 /// Cache size for trie nodes during a walk over all states.
 pub(super) const NODES_BYTES_MAX: usize = 8 << 20;
@@ -43,6 +46,18 @@ pub(super) struct RecordOutline {
     pub(super) frontier: Vec<Oid>,
     tips: Vec<Oid>,
     lacks_parents: bool,
+}
+
+impl RecordOutline {
+    /// Returns what tells the commit from others that differ only in the notes of cuts.
+    pub(super) fn without_cuts(
+        &self,
+        src: RecordStore<'_>,
+    ) -> RecordResult<(Oid, Option<Oid>, VolumeRefs)> {
+        let mut refs = self.state.refs(src)?;
+        refs.0.remove(CUT);
+        Ok((self.state.ids, self.content, refs))
+    }
 }
 
 impl From<RecordCommit> for RecordOutline {
@@ -79,6 +94,7 @@ pub(super) fn walk_records(
             inside.push(record);
         }
     }
+    // Stamps respect causality, so this order has parents before their children.
     inside.sort_by_key(|record: &RecordOutline| record.stamp);
     Ok((inside, outside))
 }
@@ -99,8 +115,8 @@ pub(super) fn records_since(
 
 /// A cut, with what its note must keep reachable.
 #[derive(Debug, Clone)]
-pub(super) struct KeptHistory {
-    pub(super) cut: HistoryCut,
+pub(in crate::volume) struct KeptHistory {
+    pub(in crate::volume) cut: HistoryCut,
     /// Blobs that only records name. The commits that kept them reachable are cut off.
     pub(super) blobs: BTreeSet<Oid>,
     /// The manifests of the large files among `blobs`.
@@ -121,11 +137,11 @@ impl KeptHistory {
             .collect()
     }
 
-    /// Returns the gaps that the history has once the note is committed.
-    pub(super) fn object_gaps(&self, gaps: &HistoryGaps) -> ObjectGaps {
-        ObjectGaps {
+    /// Returns the objects that are removed once the note is committed.
+    pub(super) fn removed_objects(&self, removals: &HistoryRemovals) -> RemovedObjects {
+        RemovedObjects {
             edges: self.cut.edges().collect(),
-            blobs: gaps.objects.blobs.clone(),
+            blobs: removals.objects.blobs.clone(),
         }
     }
 }
@@ -145,19 +161,11 @@ struct KeptRoots {
 }
 
 fn is_named(patterns: &[String], name: &str) -> bool {
-    let short = name
-        .strip_prefix(BRANCHES)
-        .or_else(|| name.strip_prefix(TAGS));
-    let matches = |pattern: &String, name: &str| {
-        wildmatch(
-            pattern.as_str().into(),
-            name.into(),
-            wildmatch::Mode::empty(),
-        )
+    let short = [BRANCHES, TAGS].iter().find_map(|it| name.strip_prefix(it));
+    let matches = |pattern: &str, name: &str| {
+        wildmatch(pattern.into(), name.into(), wildmatch::Mode::empty())
     };
-    patterns
-        .iter()
-        .any(|it| matches(it, name) || short.is_some_and(|short| matches(it, short)))
+    (patterns.iter()).any(|it| matches(it, name) || short.is_some_and(|short| matches(it, short)))
 }
 
 impl KeptRoots {
@@ -178,6 +186,8 @@ impl KeptRoots {
                 let Some(id) = peeled_commit(objs, value.to)? else {
                     continue;
                 };
+                // The next push is compared with the pusher's state, which needs its files but not
+                // its past.
                 if name == PUSHED_STATE {
                     let pusher = commit::decode(objs, &id)?;
                     self.recent.extend(pusher.head.content);
@@ -202,38 +212,31 @@ impl KeptRoots {
     }
 }
 
-impl Volume {
+impl HistoryRemover {
     /// Completes `cut`, of which the points, the snapshots and the patterns are given.
     pub(super) fn find_kept_history(
         &self,
         view: &View,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         mut cut: HistoryCut,
     ) -> VolumeResult<KeptHistory> {
-        let objs = &GappedStore {
-            objs: &*view.stage,
-            gaps: &gaps.objects,
-        };
+        let objs = &removals.cut_store(&*view.stage);
         let (records, old_parents) = records_since(view, &cut.points)?;
         let mut snapshots = Vec::new();
         for id in cut.snapshots.iter().flat_map(|it| &it.commits) {
             snapshots.push(RecordOutline::from(commit::decode(objs, id)?));
         }
         let mut roots = self.find_roots(view, objs, &cut, [&records, &snapshots, &old_parents])?;
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
-        let recent = graph.range(
-            &Vec::from_iter(roots.recent.iter().copied()),
-            &roots.expired,
-        )?;
-        let recent: HashSet<Oid> = recent.into_iter().collect();
+        let cache = GraphCache::default();
+        let graph = cache.over(objs);
+        let tips = Vec::from_iter(roots.recent.iter().copied());
+        let recent: HashSet<Oid> = HashSet::from_iter(graph.range(&tips, &roots.expired)?);
         let mut kept: HashSet<Oid> = (roots.single.iter().chain(&roots.recent).chain(&recent))
             .copied()
             .collect();
 
         let old: HashSet<Oid> = old_parents.iter().map(|it| it.id).collect();
+        // The export of these commits has no earlier commit to start from.
         let oldest = records
             .iter()
             .filter(|it| it.lacks_parents || it.frontier.iter().any(|id| old.contains(id)));
@@ -241,15 +244,12 @@ impl Volume {
             .chain(&snapshots)
             .filter_map(|it| it.content)
             .collect();
-        let contents = recent
-            .iter()
-            .chain(&roots.recent)
-            .chain(&oldest)
-            .copied()
-            .collect();
+        let contents = recent.iter().chain(&roots.recent).chain(&oldest);
+        let contents = contents.copied().collect();
         cut.exports = self.find_export_seeds(view, contents, &oldest, &recent)?;
         kept.extend(cut.exports.iter().map(|seed| seed.exported));
 
+        // Branches and tags that no pattern names keep their whole history.
         let complete = graph.range(&Vec::from_iter(roots.complete.drain()), &[])?;
         let for_refs: HashSet<Oid> = complete.into_iter().filter(|id| kept.insert(*id)).collect();
         let (mut absent, mut ref_edges) = (BTreeSet::new(), Vec::new());
@@ -273,7 +273,7 @@ impl Volume {
         roots
             .states
             .extend(snapshots.iter().chain(&records).map(|it| it.state));
-        self.add_named_blobs(view, gaps, &roots.states, &mut history)?;
+        self.add_named_blobs(view, removals, &roots.states, &mut history)?;
         Ok(history)
     }
 
@@ -285,23 +285,18 @@ impl Volume {
         [records, snapshots, old_parents]: [&[RecordOutline]; 3],
     ) -> VolumeResult<KeptRoots> {
         let (mut roots, mut ref_blobs) = (KeptRoots::default(), BTreeMap::new());
-        let both_forms = |content| {
-            Ok::<_, crate::volume::error::VolumeError>([
-                content,
-                self.exported_in(&view.heads, content)?,
-            ])
+        // Nodes merge with the content commit, and clones have its exported form.
+        let both_forms = |record: &RecordOutline| -> VolumeResult<Vec<Oid>> {
+            let exported = record
+                .content
+                .map(|id| self.export.commit_in(&view.heads, id));
+            Ok((record.content.into_iter().chain(exported.transpose()?)).collect())
         };
         for record in records {
             let is_point = cut.points.iter().any(|point| point.commit == record.id);
             roots.single.extend(record.tips.iter().chain([&record.id]));
             *ref_blobs.entry(record.state.refs).or_insert(false) |= is_point;
-            for id in record
-                .content
-                .map(both_forms)
-                .transpose()?
-                .into_iter()
-                .flatten()
-            {
+            for id in both_forms(record)? {
                 roots.recent.insert(id);
                 if is_point {
                     roots.expired.extend(git_commit::read(objs, &id)?.parents);
@@ -310,20 +305,11 @@ impl Volume {
         }
         for record in snapshots {
             roots.single.insert(record.id);
-            roots.single.extend(
-                record
-                    .content
-                    .map(both_forms)
-                    .transpose()?
-                    .into_iter()
-                    .flatten(),
-            );
+            roots.single.extend(both_forms(record)?);
         }
         for content in old_parents.iter().filter_map(|it| it.content) {
-            roots.expired.push(content);
-            roots
-                .expired
-                .extend(self.known_export(content)?.map(|it| it.0));
+            let exported = self.export.known(content)?.map(|it| it.0);
+            roots.expired.extend([content].into_iter().chain(exported));
         }
         for (blob, is_point) in ref_blobs {
             roots.add_refs(objs, blob, &cut.ref_patterns, is_point)?;
@@ -341,7 +327,8 @@ impl Volume {
     ) -> VolumeResult<Vec<ExportSeed>> {
         let mut seeds = Vec::new();
         for content in contents {
-            let known = self.known_export(content)?;
+            let known = self.export.known(content)?;
+            // A pushed commit is exported as it is, which any node can work out.
             let Some((exported, status)) = known.filter(|it| it.1 != ExportStatus::Pushed) else {
                 continue;
             };
@@ -349,7 +336,7 @@ impl Volume {
             let mut is_needed = oldest.contains(&content);
             for parent in &parents {
                 // The export walks through legacy commits, and compares the ancestries of a merge.
-                let reaches_back = self.known_export(*parent)?.is_some_and(|(id, its_status)| {
+                let reaches_back = self.export.known(*parent)?.is_some_and(|(id, its_status)| {
                     its_status == ExportStatus::Legacy && status != its_status
                         || parents.len() > 1 && !recent.contains(&id)
                 });
@@ -370,56 +357,58 @@ impl Volume {
     fn add_named_blobs(
         &self,
         view: &View,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         states: &[RecordState],
         history: &mut KeptHistory,
     ) -> VolumeResult<()> {
-        let (objs, cache) = (&*view.stage, TrieCache::new(NODES_BYTES_MAX));
-        let src = RecordStore::new(objs, &cache);
-        let mut live = LiveObjects::new(self.repo.clone(), Arc::new(history.object_gaps(gaps)));
+        let objs = &*view.stage;
+        let mut live = LiveObjects::new(
+            self.repo.clone(),
+            Arc::new(history.removed_objects(removals)),
+        );
         let heads = view.heads.iter().map(|head| head.id);
         live.add(objs, heads.chain(history.anchors()), PurgedBlobs::Skip)?;
-        let mut before = trie::empty::<Record>(src)?;
-        for state in states {
-            trie::visit_differing(src, &[before, state.ids], &mut |_,
-                                                                   row: &[Option<
-                &Record,
-            >]| {
-                for (kind, blob) in row
-                    .last()
-                    .copied()
-                    .flatten()
-                    .into_iter()
-                    .flat_map(contents_of)
-                {
-                    if live.contains(&blob)
-                        || gaps.objects.blobs.contains(&blob)
-                        || !objs.has(&blob)?
-                    {
-                        continue;
-                    }
-                    if history.blobs.insert(blob) && kind == FileKind::Large {
-                        let head = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?);
-                        history.trees.extend(head.ok().map(|head| head.top));
-                    }
+        Ok(visit_contents(
+            objs,
+            states.iter().copied(),
+            |(kind, blob)| {
+                // A note must not keep purged content alive, nor name a blob that is gone.
+                let is_purged = removals.objects.blobs.contains(&blob);
+                if live.contains(&blob) || is_purged || !objs.has(&blob)? {
+                    return Ok(());
+                }
+                if history.blobs.insert(blob) && kind == FileKind::Large {
+                    let head = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?);
+                    history.trees.extend(head.ok().map(|head| head.top));
                 }
                 Ok(())
-            })?;
-            before = state.ids;
-        }
-        Ok(())
+            },
+        )?)
     }
+}
+
+/// Visits the content that `states` name. Reads only what each state changes in the one before.
+pub(super) fn visit_contents(
+    objs: &dyn ObjectStore,
+    states: impl Iterator<Item = RecordState>,
+    mut visit: impl FnMut((FileKind, Oid)) -> RecordResult<()>,
+) -> RecordResult<()> {
+    // A cache of its own, so that the walk does not evict the records of the folder.
+    let cache = TrieCache::new(NODES_BYTES_MAX);
+    let src = RecordStore::new(objs, &cache);
+    let mut before = trie::empty::<Record>(src)?;
+    for state in states {
+        src.visit_changed([before, state.ids], |_, _, record| {
+            (record.into_iter().flat_map(contents_of)).try_for_each(&mut visit)
+        })?;
+        before = state.ids;
+    }
+    Ok(())
 }
 
 /// Lists the content of all versions of a record, and of their merged text.
 pub(super) fn contents_of(record: &Record) -> impl Iterator<Item = (FileKind, Oid)> {
-    let versions = record
-        .all_versions()
-        .map(|version| (version.kind, version.blob));
-    let text = record
-        .derived
-        .text
-        .iter()
-        .map(|text| (FileKind::File, text.blob));
+    let versions = record.all_versions().map(|it| (it.kind, it.blob));
+    let text = (record.derived.text.iter()).map(|text| (FileKind::File, text.blob));
     versions.chain(text).filter(|(kind, _)| kind.has_bytes())
 }

@@ -5,25 +5,27 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use super::HistoryRemover;
 use super::git_blob;
 use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
 use super::purge::{content_hash, pointer_id};
 use crate::base::commit_time::CommitTimes;
 use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::commit::{has_seen, join_seen};
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::git_tree;
 use crate::model::record::git_tree::GITLINK;
 use crate::model::record::model::{FileKind, Record};
+use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, commit, git_commit, trie};
 use crate::storage::git::closure::peeled_commit;
 use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use crate::volume::VolumeResult;
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::{Volume, VolumeResult};
 
 /// One piece of content, where and when it was first seen.
 #[derive(Clone, Debug)]
@@ -81,13 +83,8 @@ struct RecordSearch<'a> {
 impl RecordSearch<'_> {
     fn compare(&mut self, before: Oid, state: &RecordState) -> RecordResult<()> {
         let (src, mut places) = (self.src, Vec::new());
-        trie::visit_differing(src, &[before, state.ids], &mut |id,
-                                                               row: &[Option<
-            &Record,
-        >]| {
-            let Some(record) = row.last().copied().flatten() else {
-                return Ok(());
-            };
+        src.visit_changed([before, state.ids], |id, old, record| {
+            let Some(record) = record else { return Ok(()) };
             let latest = record
                 .all_versions()
                 .map(|it| it.stamp)
@@ -98,16 +95,14 @@ impl RecordSearch<'_> {
                     .all_versions()
                     .find(|it| it.blob == blob)
                     .map(|it| it.stamp);
+                // Merged text has no stamp of its own, and counts as old as its latest input.
                 if let Some(stamp) = own.or(latest).filter(|it| !has_seen(&self.known, it.dot())) {
-                    self.elsewhere.entry(id).or_default().push((
-                        self.times.time_of(stamp).ms,
-                        kind,
-                        blob,
-                    ));
+                    let version = (self.times.time_of(stamp).ms, kind, blob);
+                    self.elsewhere.entry(id).or_default().push(version);
                 }
             }
             // The children of a new directory have changed records of their own.
-            let old = row.first().copied().flatten();
+
             if record.kind() != Some(FileKind::Dir)
                 || old.is_some_and(|it| it.name_entry() != record.name_entry())
             {
@@ -124,6 +119,7 @@ impl RecordSearch<'_> {
             stack.push((place.id, dirs[&place.parent].join(&place.name)));
         }
         while let Some((id, path)) = stack.pop() {
+            // A moved directory above the target brings its files to the target, too.
             if !path.starts_with(self.target) && !self.target.starts_with(&path) {
                 continue;
             }
@@ -162,26 +158,16 @@ pub(super) fn add_blobs_at(
     visited: &mut HashSet<Oid>,
     found: &mut FoundContents,
 ) -> RecordResult<()> {
-    let (mut mode, mut id) = (git_tree::TREE, tree);
-    for name in target.names() {
-        let entry = (mode == git_tree::TREE).then(|| git_tree::find(objs, &id, name.as_bytes()));
-        let Some(entry) = entry.transpose()?.flatten() else {
-            return Ok(());
-        };
-        (mode, id) = (entry.mode, entry.id);
-    }
-    let mut stack = vec![(mode, id, target.clone())];
+    let names = target.names();
+    let top = git_tree::find_path(objs, tree, names.iter().map(EntryName::as_bytes))?;
+    let mut stack = Vec::from_iter(top.map(|(mode, id)| (mode, id, target.clone())));
     while let Some((mode, id, path)) = stack.pop() {
         if mode != git_tree::TREE && mode != GITLINK {
             found.add(id, FoundContent { path, time_ms });
         } else if mode != GITLINK && visited.insert(id) {
             for entry in git_tree::read(objs, &id)? {
-                let name = crate::base::name::EntryName::new(entry.name);
-                stack.push((
-                    entry.mode,
-                    entry.id,
-                    name.map_or_else(|_| path.clone(), |name| path.join(&name)),
-                ));
+                let below = EntryName::new(entry.name).map(|name| path.join(&name));
+                stack.push((entry.mode, entry.id, below.unwrap_or_else(|_| path.clone())));
             }
         }
     }
@@ -190,7 +176,7 @@ pub(super) fn add_blobs_at(
 
 /// The part of a history that a purge examines: what the `informed` heads do not have.
 pub(super) struct PurgeSearch<'a> {
-    pub(super) volume: &'a Volume,
+    remover: &'a HistoryRemover,
     pub(super) view: &'a View,
     informed: &'a [HeadInfo],
     /// The commits with files, oldest first, each with its tree and time.
@@ -199,38 +185,31 @@ pub(super) struct PurgeSearch<'a> {
 
 impl<'a> PurgeSearch<'a> {
     pub(super) fn new(
-        volume: &'a Volume,
+        remover: &'a HistoryRemover,
         view: &'a View,
         informed: &'a [HeadInfo],
     ) -> VolumeResult<Self> {
         let objs = &*view.stage;
-        let mut tips: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
-        for content in view.heads.iter().filter_map(|head| head.content) {
-            volume.exported_in(&view.heads, content)?;
-        }
-        for value in view.state.ref_values(volume.source(view))? {
+        let mut tips = view.head_ids();
+        // Afterwards the export knows the other form of every commit.
+        remover.export.head_commits(view)?;
+        for value in view.state.ref_values(remover.store.source(view))? {
             tips.extend(peeled_commit(objs, value)?);
         }
-        tips.extend(volume.local_history().roots());
+        tips.extend(remover.local_history().roots());
         let hidden: Vec<Oid> = informed.iter().map(|head| head.id).collect();
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
+        let cache = GraphCache::default();
         let mut commits = Vec::new();
         // A conflict copy that no commit has yet exists only in the tree of the view.
-        for id in graph
-            .range(&[&tips, view.commit.as_slice()].concat(), &hidden)?
-            .into_iter()
-            .rev()
-        {
+        tips.extend(view.commit);
+        for id in cache.over(objs).range(&tips, &hidden)?.into_iter().rev() {
             let commit = git_commit::read(objs, &id)?;
             if !commit.is_internal() {
-                commits.push((id, commit.tree, volume.content_time_ms(&commit)));
+                commits.push((id, commit.tree, remover.store.content_time_ms(&commit)));
             }
         }
         Ok(Self {
-            volume,
+            remover,
             view,
             informed,
             commits,
@@ -245,18 +224,14 @@ impl<'a> PurgeSearch<'a> {
     /// Finds the content that `target` has had.
     pub(super) fn versions_of(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         target: &VolumePath,
     ) -> VolumeResult<FoundContents> {
-        let (mut found, mut visited) = (self.search_records(gaps, target)?.0, HashSet::new());
+        let (mut found, mut visited) = (self.search_records(removals, target)?.0, HashSet::new());
+        // Pushed commits and other branches have no records.
+        let objs = &*self.view.stage;
         for (_, tree, time_ms) in &self.commits {
-            add_blobs_at(
-                &*self.view.stage,
-                (*tree, *time_ms),
-                target,
-                &mut visited,
-                &mut found,
-            )?;
+            add_blobs_at(objs, (*tree, *time_ms), target, &mut visited, &mut found)?;
         }
         Ok(found)
     }
@@ -264,39 +239,38 @@ impl<'a> PurgeSearch<'a> {
     /// Finds the files that have been at or below `target`.
     pub(super) fn files_at(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         target: &VolumePath,
     ) -> VolumeResult<HashSet<FileId>> {
-        Ok(self.search_records(gaps, target)?.1)
+        Ok(self.search_records(removals, target)?.1)
     }
 
     fn search_records(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         target: &VolumePath,
     ) -> VolumeResult<(FoundContents, HashSet<FileId>)> {
         let (objs, cache) = (&*self.view.stage, TrieCache::new(NODES_BYTES_MAX));
         let mut search = RecordSearch {
             src: RecordStore::new(objs, &cache),
             target,
-            times: self.volume.commit_times(),
+            times: self.remover.store.commit_times(),
             known: join_seen(self.informed.iter().map(|head| head.seen.as_slice())),
             elsewhere: HashMap::new(),
             files: HashSet::new(),
             found: FoundContents::default(),
         };
-        let mut tips: Vec<Oid> = self.view.heads.iter().map(|head| head.id).collect();
-        tips.extend(self.volume.local_history().roots());
-        tips.extend(gaps.snapshots().iter().flat_map(|it| &it.commits));
+        let mut tips = self.view.head_ids();
+        tips.extend(self.remover.local_history().roots());
+        tips.extend(removals.snapshots().iter().flat_map(|it| &it.commits));
         let (records, _) = walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?;
         let empty = trie::empty::<Record>(search.src)?;
         for record in &records {
             let parent = record.frontier.first().map(|id| commit::state_of(objs, id));
-            search.compare(
-                parent.transpose()?.map_or(empty, |it| it.ids),
-                &record.state,
-            )?;
+            let before = parent.transpose()?.map_or(empty, |it| it.ids);
+            search.compare(before, &record.state)?;
         }
+        // The view can have merged text that no commit has.
         if let Some(head) = self.view.heads.first() {
             search.compare(head.state.ids, &self.view.state)?;
         }
@@ -316,7 +290,7 @@ impl<'a> PurgeSearch<'a> {
             }
         }
         for (id, tree, _) in &self.commits {
-            let Some((exported, _)) = self.volume.known_export(*id)?.filter(|it| it.0 != *id)
+            let Some((exported, _)) = self.remover.export.known(*id)?.filter(|it| it.0 != *id)
             else {
                 continue;
             };
@@ -341,6 +315,7 @@ impl<'a> PurgeSearch<'a> {
                 }
             }
         }
+        // Every empty file has this blob, and the blob reveals nothing.
         forms.remove(&id_of(ObjectKind::Blob, b""));
         forms.retain(|id, _| objs.has(id).unwrap_or(false));
         Ok(forms)

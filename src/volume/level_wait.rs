@@ -5,12 +5,13 @@ use std::time::Instant;
 
 use super::error::VolumeError;
 use super::inode::InodeNumber;
+use super::writer::CommitWriter;
 use super::{Volume, VolumeResult};
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::path::VolumePath;
 
 /// Asks other nodes to confirm a volume's commits.
-pub trait ReplicaWaiter: Send + Sync {
+pub trait LevelWaiter: Send + Sync {
     /// Blocks until `level` nodes have the view on disk, with the content of the file at `file`.
     ///
     /// # Errors
@@ -25,8 +26,8 @@ pub trait ReplicaWaiter: Send + Sync {
 
 impl Volume {
     /// Connects the volume to other nodes. Only the first call has an effect.
-    pub fn set_replica_waiter(&self, waiter: Arc<dyn ReplicaWaiter>) {
-        self.replica_waiter.get_or_init(|| waiter);
+    pub fn set_level_waiter(&self, waiter: Arc<dyn LevelWaiter>) {
+        self.level_waiter.get_or_init(|| waiter);
     }
 
     /// Commits the writes that an `fsync` of the inode has covered.
@@ -53,14 +54,14 @@ impl Volume {
         })?
     }
 
-    /// See [`ReplicaWaiter::wait`].
-    pub(crate) fn wait_for_replicas(
+    /// See [`LevelWaiter::wait`].
+    pub(crate) fn wait_for_level(
         &self,
         file: Option<&VolumePath>,
         level: ConsistencyLevel,
         deadline: Instant,
     ) -> VolumeResult<()> {
-        let waiter = self.replica_waiter.get().ok_or(VolumeError::Stopped)?;
+        let waiter = self.level_waiter.get().ok_or(VolumeError::Stopped)?;
         (waiter.wait(file, level, deadline)).map_err(VolumeError::LevelNotReached)
     }
 }

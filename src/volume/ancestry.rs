@@ -9,7 +9,7 @@ use crate::base::stamp::Dot;
 use crate::model::record::RecordResult;
 use crate::model::record::commit;
 use crate::model::record::draft::DotResolver;
-use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::removal::HistoryRemovals;
 use crate::storage::git::objects::ObjectStore;
 
 /// Resolves dots in the history of a set of heads. A linear walk suffices, because a merge asks
@@ -17,9 +17,9 @@ use crate::storage::git::objects::ObjectStore;
 pub(super) struct HeadAncestry {
     objects: Arc<dyn ObjectStore>,
     heads: Vec<Oid>,
-    /// The heads' blobs of refs, which name the gaps.
+    /// The heads' blobs of refs, which name the removals.
     refs: Vec<Oid>,
-    gaps: OnceLock<HistoryGaps>,
+    removals: OnceLock<HistoryRemovals>,
 }
 
 impl HeadAncestry {
@@ -28,23 +28,23 @@ impl HeadAncestry {
             objects,
             heads: heads.iter().map(|h| h.id).collect(),
             refs: heads.iter().map(|h| h.state.refs).collect(),
-            gaps: OnceLock::new(),
+            removals: OnceLock::new(),
         }
     }
 }
 
 impl DotResolver for HeadAncestry {
-    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
-        if self.gaps.get().is_none() {
-            let gaps = HistoryGaps::read(&*self.objects, self.refs.iter().copied())?;
-            self.gaps.get_or_init(|| gaps);
+    fn removals(&self) -> RecordResult<Option<&HistoryRemovals>> {
+        if self.removals.get().is_none() {
+            let removals = HistoryRemovals::read(&*self.objects, self.refs.iter().copied())?;
+            self.removals.get_or_init(|| removals);
         }
-        Ok(self.gaps.get().filter(|gaps| !gaps.is_empty()))
+        Ok(self.removals.get().filter(|removals| !removals.is_empty()))
     }
 
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
         // Other nodes may have removed the commit, and all nodes must merge alike.
-        if let Some(point) = self.gaps()?.and_then(|gaps| gaps.stand_in(dot)) {
+        if let Some(point) = self.removals()?.and_then(|removals| removals.stand_in(dot)) {
             return Ok(Some(point.commit));
         }
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();

@@ -8,23 +8,23 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use super::HistoryRemover;
+use super::cut::midnights;
 use super::cut::{HistoryRule, ends_at_midnight, outline};
-use super::kept::{NODES_BYTES_MAX, RecordOutline, contents_of, walk_records};
+use super::kept::visit_contents;
+use super::kept::{RecordOutline, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
+use super::select::{FoundContents, add_blobs_at};
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::model::cut_point::{commit_dates, state_before, superseded};
-use crate::model::record::cache::TrieCache;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::{HistoryGaps, KeptSnapshot, PurgeScope};
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{GITLINK, TREE};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::local_history::LocalHistory;
-use crate::model::record::model::Record;
-use crate::model::record::{RecordResult, RecordStore, commit, git_commit, trie};
+use crate::model::record::removal::{HistoryRemovals, KeptSnapshot, PurgeScope};
+use crate::model::record::{RecordResult, commit, git_commit};
 use crate::storage::git::objects::ObjectStore;
 use crate::storage::git::repo::StoredHistory;
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::VolumeResult;
 
 /// The commits that a prune spares.
 #[derive(Debug, Default)]
@@ -47,33 +47,7 @@ fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Ve
     Ok(independent.map(|it| it.id).collect())
 }
 
-/// Returns whether `is_wanted` holds for a blob at or below `path` in a tree.
-fn has_blob_at(
-    objs: &dyn ObjectStore,
-    (tree, path): (Oid, &VolumePath),
-    visited: &mut HashSet<Oid>,
-    is_wanted: impl Fn(&Oid) -> bool,
-) -> RecordResult<bool> {
-    let mut at = (TREE, tree);
-    for name in path.names() {
-        let entry = (at.0 == TREE).then(|| git_tree::find(objs, &at.1, name.as_bytes()));
-        match entry.transpose()?.flatten() {
-            Some(entry) => at = (entry.mode, entry.id),
-            None => return Ok(false),
-        }
-    }
-    let mut stack = vec![at];
-    while let Some((mode, id)) = stack.pop() {
-        if mode == TREE && visited.insert(id) {
-            stack.extend(git_tree::read(objs, &id)?.iter().map(|it| (it.mode, it.id)));
-        } else if mode != TREE && mode != GITLINK && is_wanted(&id) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-impl Volume {
+impl HistoryRemover {
     /// Returns what this node keeps of the history before the cut.
     #[must_use]
     pub fn local_history(&self) -> LocalHistory {
@@ -82,31 +56,34 @@ impl Volume {
 
     /// Returns the time from which the replicated history has every state, if it is cut.
     #[must_use]
-    pub fn complete_from_ms(&self, gaps: &HistoryGaps) -> Option<u64> {
-        gaps.complete_from(self.commit_times()).map(|it| it.ms)
+    pub fn complete_from_ms(&self, removals: &HistoryRemovals) -> Option<u64> {
+        removals
+            .complete_from(self.store.commit_times())
+            .map(|it| it.ms)
     }
 
-    /// Finds the stored commits before the cut of `gaps` that `rule` keeps at `now_ms`. Without a
+    /// Finds the stored commits before the cut of `removals` that `rule` keeps at `now_ms`. Without a
     /// rule, all of them stay.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn plan_local_history(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         rule: Option<&HistoryRule>,
         now_ms: u64,
     ) -> VolumeResult<LocalHistoryPlan> {
-        if gaps.points.is_empty() {
+        if removals.points.is_empty() {
             return Ok(LocalHistoryPlan::default());
         }
+        // This store follows parents across the cut, as far as the disk has them.
         let (objs, before) = (&StoredHistory(&self.repo), self.local_history());
-        let mut tips: Vec<Oid> = self.view().heads.iter().map(|head| head.id).collect();
-        tips.extend(gaps.points.iter().map(|point| point.commit));
+        let mut tips = self.store.view().head_ids();
+        tips.extend(removals.points.iter().map(|point| point.commit));
         tips.extend(self.former_heads().iter().chain(&before.tips));
         tips.retain(|id| !matches!(objs.has(id), Ok(false)));
         let (records, _) = walk_records(objs, tips, |_| false)?;
-        let (history, times) = (outline(&records), self.commit_times());
+        let (history, times) = (outline(&records), self.store.commit_times());
 
         let horizon_ms = rule.map(|it| it.policy.horizon_ms(now_ms));
         let has_expired =
@@ -115,18 +92,19 @@ impl Volume {
         let (mut spared, mut released) = (Vec::new(), Vec::new());
         for (at, record) in records.iter().enumerate() {
             // The commits between an earlier head and the cut point may never have come here.
-            match gaps.stand_in(record.stamp.dot()) {
+            match removals.stand_in(record.stamp.dot()) {
                 Some(point) if is_superseded[at] || has_expired(point.stamp) => released.push(at),
                 Some(_) => spared.push(at),
                 None => {}
             }
         }
-        let shared = gaps.snapshots();
+        let shared = removals.snapshots();
         let is_shared = |id: &Oid| shared.iter().any(|it| it.commits.contains(id));
+        // The note keeps these commits for all nodes, so they are no history of this node alone.
         if spared.iter().all(|at| is_shared(&records[*at].id)) {
             spared.clear();
         }
-        let snapshots = self.choose_local_snapshots(gaps, &records, before, rule, now_ms)?;
+        let snapshots = self.choose_local_snapshots(removals, &records, before, rule, now_ms)?;
 
         let inner: HashSet<&usize> = spared.iter().flat_map(|at| &history[*at].parents).collect();
         let tips = spared.iter().filter(|at| !inner.contains(at));
@@ -140,10 +118,8 @@ impl Volume {
         let commits_of = |positions: &[usize]| -> Vec<Oid> {
             positions.iter().map(|at| records[*at].id).collect()
         };
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
+        let cache = GraphCache::default();
+        let graph = cache.over(objs);
         let mut commits = BTreeSet::new();
         if !spared.is_empty() {
             commits.extend(graph.range(&commits_of(&spared), &commits_of(&released))?);
@@ -156,7 +132,8 @@ impl Volume {
         commits.extend(
             records
                 .iter()
-                .flat_map(|it| it.content.into_iter().chain([it.id])),
+                .filter_map(|it| it.content)
+                .chain(records.iter().map(|it| it.id)),
         );
         Ok(LocalHistoryPlan {
             history: local,
@@ -168,31 +145,29 @@ impl Volume {
     /// Returns the daily and monthly states that `rule` keeps and that the cut's note lacks.
     fn choose_local_snapshots(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         records: &[RecordOutline],
         before: LocalHistory,
         rule: Option<&HistoryRule>,
         now_ms: u64,
     ) -> VolumeResult<Vec<KeptSnapshot>> {
-        let (objs, shared) = (&StoredHistory(&self.repo), gaps.snapshots());
+        let (objs, shared) = (&StoredHistory(&self.repo), removals.snapshots());
         // A note replaces the earlier notes, and can drop their snapshots.
-        let earlier = HistoryGaps::read(objs, records.iter().map(|it| it.state.refs))?;
+        let earlier = HistoryRemovals::read(objs, records.iter().map(|it| it.state.refs))?;
         let mut known: BTreeSet<KeptSnapshot> = earlier.snapshots().into_iter().cloned().collect();
         known.extend(before.snapshots);
-        known.retain(|it| {
-            !shared.contains(&it)
-                && !it
-                    .commits
-                    .iter()
-                    .any(|id| matches!(objs.has(id), Ok(false)))
-        });
+        let is_gone = |id: &Oid| matches!(objs.has(id), Ok(false));
+        known.retain(|it| !shared.contains(&it) && !it.commits.iter().any(is_gone));
         let Some(HistoryRule { policy, .. }) = rule else {
             return Ok(known.into_iter().rev().collect());
         };
-        let (history, times) = (outline(records), self.commit_times());
+        let (history, times) = (outline(records), self.store.commit_times());
         let dates = commit_dates(&history, |stamp| times.time_of(stamp).ms);
-        let (cut_ms, mut kept) = (self.complete_from_ms(gaps), BTreeSet::<KeptSnapshot>::new());
-        for midnight_ms in [policy.day_ends_ms(now_ms), policy.month_ends_ms(now_ms)].concat() {
+        let (cut_ms, mut kept) = (
+            self.complete_from_ms(removals),
+            BTreeSet::<KeptSnapshot>::new(),
+        );
+        for midnight_ms in midnights(policy, now_ms) {
             let ends_day = |it: &&KeptSnapshot| ends_at_midnight(it, midnight_ms);
             if Some(midnight_ms) > cut_ms
                 || shared.iter().copied().chain(&kept).any(|it| ends_day(&it))
@@ -202,7 +177,8 @@ impl Volume {
             if let Some(snapshot) = known.iter().find(ends_day) {
                 kept.insert(snapshot.clone());
             } else if let Some(state) = state_before(&history, &dates, midnight_ms)
-                && (state.heads.iter()).any(|at| gaps.stand_in(records[*at].stamp.dot()).is_some())
+                && (state.heads.iter())
+                    .any(|at| removals.stand_in(records[*at].stamp.dot()).is_some())
             {
                 let heads = state.heads.iter().map(|at| records[*at].id).collect();
                 kept.insert(KeptSnapshot {
@@ -227,51 +203,37 @@ impl Volume {
         for id in &plan.commits {
             live.add_without_parents(*id)?;
         }
-        let (objs, cache) = (&*self.repo, TrieCache::new(NODES_BYTES_MAX));
-        let src = RecordStore::new(objs, &cache);
-        let mut before = trie::empty::<Record>(src)?;
-        for record in &plan.records {
-            let roots = [before, record.state.ids];
-            trie::visit_differing(src, &roots, &mut |_, row: &[Option<&Record>]| {
-                let mut contents = row
-                    .last()
-                    .copied()
-                    .flatten()
-                    .into_iter()
-                    .flat_map(contents_of);
-                contents.try_for_each(|it| live.add_content(objs, it, PurgedBlobs::Skip))
-            })?;
-            before = record.state.ids;
-        }
-        Ok(())
+        let (objs, states) = (&*self.repo, plan.records.iter().map(|it| it.state));
+        Ok(visit_contents(objs, states, |it| {
+            live.add_content(objs, it, PurgedBlobs::Skip)
+        })?)
     }
 
     /// Returns the purges that have missed a version, because only this node still had the version.
     /// `live` must have the replicated history, and nothing of the plan.
     pub(super) fn find_unfinished_purges(
         &self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         plan: &LocalHistoryPlan,
         live: &LiveObjects,
     ) -> VolumeResult<Vec<Oid>> {
-        let (objs, times, mut unfinished) = (&*self.repo, self.commit_times(), Vec::new());
-        let is_missed = |id: &Oid| !gaps.objects.blobs.contains(id) && !live.contains(id);
-        for (note, order) in &gaps.purges {
+        let (objs, times, mut unfinished) = (&*self.repo, self.store.commit_times(), Vec::new());
+        let is_missed = |id: &Oid| !removals.objects.blobs.contains(id) && !live.contains(id);
+        for (note, order) in &removals.purges {
             let Some(PurgeScope { path, before_ms }) = &order.scope else {
                 continue;
             };
             let (path, mut visited) = (VolumePath::new(path).unwrap_or_default(), HashSet::new());
+            let mut found = FoundContents::default();
             for record in &plan.records {
                 let is_in_scope = record.stamp < note.stamp
                     && before_ms.is_none_or(|ms| times.time_of(record.stamp).ms < ms);
-                if let Some(content) = record.content.filter(|_| is_in_scope)
-                    && let tree = git_commit::read(objs, &content)?.tree
-                    && has_blob_at(objs, (tree, &path), &mut visited, is_missed)?
-                {
-                    unfinished.push(note.to);
-                    break;
+                if let Some(content) = record.content.filter(|_| is_in_scope) {
+                    let tree = git_commit::read(objs, &content)?.tree;
+                    add_blobs_at(objs, (tree, 0), &path, &mut visited, &mut found)?;
                 }
             }
+            unfinished.extend(found.0.keys().any(is_missed).then_some(note.to));
         }
         Ok(unfinished)
     }

@@ -10,19 +10,20 @@ use crate::model::record::git_tree;
 use crate::model::record::git_tree::GITLINK;
 use crate::model::record::{RecordResult, conflict, git_commit};
 use crate::storage::git::objects::ObjectStore;
+use crate::volume::VolumeResult;
+use crate::volume::removal::HistoryRemover;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
 
 /// A pushed commit can repeat a directory so often that it has more paths than memory holds.
 const DIRECTORY_REPEATS_MAX: u32 = 10_000;
 
 /// A blob at a path.
-pub(in crate::volume::gaps) type PlacedBlob = (VolumePath, Oid);
+pub(in crate::volume::removal) type PlacedBlob = (VolumePath, Oid);
 
 /// What one commit does to the wanted blobs.
 #[derive(Debug, Default)]
-pub(in crate::volume::gaps) struct BlobChanges {
-    pub(in crate::volume::gaps) added: Vec<PlacedBlob>,
+pub(in crate::volume::removal) struct BlobChanges {
+    pub(in crate::volume::removal) added: Vec<PlacedBlob>,
     /// The path has other content afterwards.
     replaced: Vec<PlacedBlob>,
     /// The path has no file afterwards.
@@ -30,7 +31,7 @@ pub(in crate::volume::gaps) struct BlobChanges {
 }
 
 /// Returns whether a path is at or below `target`, or is a conflict copy of `target`.
-pub(in crate::volume::gaps) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
+pub(in crate::volume::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
     let original = |name: EntryName| {
         let plain = conflict::parse(&name).and_then(|it| EntryName::new(it.0).ok());
         plain.unwrap_or(name)
@@ -42,7 +43,7 @@ pub(in crate::volume::gaps) fn is_within(path: &VolumePath, target: &VolumePath)
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
-pub(in crate::volume::gaps) fn compare_trees(
+pub(in crate::volume::removal) fn compare_trees(
     objs: &dyn ObjectStore,
     old: Option<Oid>,
     new: Oid,
@@ -118,7 +119,7 @@ pub(super) fn find_other_names(
     }
 }
 
-impl Volume {
+impl HistoryRemover {
     /// Compares each commit with files, and the form that clones have of it, with its first parent.
     pub(super) fn trace_blobs(
         &self,
@@ -128,7 +129,7 @@ impl Volume {
     ) -> VolumeResult<Vec<BlobChanges>> {
         let (objs, mut all) = (&*view.stage, Vec::new());
         for content in commits {
-            let exported = self.known_export(content)?.map(|it| it.0);
+            let exported = self.export.known(content)?.map(|it| it.0);
             for id in [content]
                 .into_iter()
                 .chain(exported.filter(|id| *id != content))
@@ -156,7 +157,7 @@ impl Volume {
         wanted: &HashSet<Oid>,
     ) -> VolumeResult<BTreeMap<PlacedBlob, String>> {
         let (objs, mut places, mut previous) = (&*view.stage, BTreeMap::new(), None);
-        for (name, entry) in &self.ref_table(view)?.visible {
+        for (name, entry) in &self.store.ref_table(view)?.visible {
             let Some(tip) = crate::storage::git::closure::peeled_commit(objs, entry.to)? else {
                 continue;
             };

@@ -6,7 +6,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::adopt::{GapCommit, has_unexamined_push, late_heads};
+use super::HistoryRemover;
+use super::adopt::{RemovalCommit, has_unexamined_push, late_heads};
 use super::kept::{KeptHistory, RecordOutline, records_since, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::mirrored::MirrorPosition;
@@ -16,10 +17,12 @@ use crate::base::stamp::Stamp;
 use crate::model::cut_point::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
 use crate::model::lifetime::{VersionVector, contains};
 use crate::model::record::commit;
-use crate::model::record::gaps::{CutPoint, HistoryCut, HistoryGaps, KeptSnapshot, latest_points};
-use crate::model::record::ref_markers::CUT;
+use crate::model::record::removal::{
+    CutPoint, HistoryCut, HistoryRemovals, KeptSnapshot, latest_points,
+};
+use crate::volume::VolumeResult;
 use crate::volume::view::View;
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::writer::CommitWriter;
 
 /// The part of a policy that applies to commits and small files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +37,7 @@ pub struct HistoryRule {
 #[derive(Clone, Debug)]
 pub struct CutPlan {
     view: View,
-    gaps: Arc<HistoryGaps>,
+    pub(in crate::volume) removals: Arc<HistoryRemovals>,
     /// The points, the snapshots and the patterns of the cut.
     pub cut: HistoryCut,
     /// Whether the cut differs from the current one in more than its own notes.
@@ -57,21 +60,23 @@ pub struct HistoryUsage {
 }
 
 pub(super) fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
-    let positions: HashMap<Oid, usize> = records
-        .iter()
-        .zip(0..)
-        .map(|(it, at)| (it.id, at))
-        .collect();
+    let ids = records.iter().map(|it| it.id);
+    let positions: HashMap<Oid, usize> = ids.zip(0..).collect();
     let outline = |record: &RecordOutline| CommitOutline {
         stamp: record.stamp,
-        parents: record
-            .frontier
-            .iter()
-            .filter_map(|id| positions.get(id))
-            .copied()
-            .collect(),
+        parents: Vec::from_iter(
+            record
+                .frontier
+                .iter()
+                .filter_map(|id| positions.get(id).copied()),
+        ),
     };
     records.iter().map(outline).collect()
+}
+
+/// Returns the ends of the days and months whose last states `policy` keeps.
+pub(super) fn midnights(policy: &RetentionPolicy, now_ms: u64) -> Vec<u64> {
+    [policy.day_ends_ms(now_ms), policy.month_ends_ms(now_ms)].concat()
 }
 
 /// Returns whether a snapshot has the last state before a midnight.
@@ -81,20 +86,21 @@ pub(super) fn ends_at_midnight(snapshot: &KeptSnapshot, midnight_ms: u64) -> boo
 
 /// Returns the states that the policy keeps from before `until_ms`.
 fn choose_snapshots(
-    gaps: &HistoryGaps,
+    removals: &HistoryRemovals,
     (records, history): (&[RecordOutline], &[CommitOutline]),
     midnights: impl Iterator<Item = u64>,
     until_ms: u64,
     time_of: impl Fn(Stamp) -> u64,
 ) -> Vec<KeptSnapshot> {
-    let complete_from_ms = gaps.points.iter().map(|it| time_of(it.stamp)).max();
+    let complete_from_ms = removals.points.iter().map(|it| time_of(it.stamp)).max();
     let dates = commit_dates(history, time_of);
-    let (existing, mut kept) = (gaps.snapshots(), BTreeSet::<KeptSnapshot>::new());
+    let (existing, mut kept) = (removals.snapshots(), BTreeSet::<KeptSnapshot>::new());
     for time_ms in midnights.filter(|ms| *ms <= until_ms) {
         let shows = |it: &KeptSnapshot| ends_at_midnight(it, time_ms);
         if kept.iter().any(shows) {
             continue;
         }
+        // The commits before the current cut are gone, so only a snapshot can have this state.
         if Some(time_ms) <= complete_from_ms {
             kept.extend(existing.iter().copied().find(|it| shows(it)).cloned());
         } else if let Some(state) = state_before(history, &dates, time_ms) {
@@ -108,28 +114,15 @@ fn choose_snapshots(
     kept.into_iter().rev().collect()
 }
 
-impl Volume {
-    /// Finds the cut that `rule` asks for at `now_ms`, and that passes none of `mirrors`.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read.
-    pub fn plan_cut(
-        &self,
-        rule: &HistoryRule,
-        now_ms: u64,
-        mirrors: &[MirrorPosition],
-    ) -> VolumeResult<CutPlan> {
-        self.plan_cut_within(rule, now_ms, mirrors, &[])
-    }
-
+impl HistoryRemover {
     /// Returns the commits that this node has had for the whole period of `rule`.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn expired_commits(&self, rule: &HistoryRule, now_ms: u64) -> VolumeResult<VersionVector> {
-        let (view, times) = (self.view(), self.commit_times());
+        let (view, times) = (self.store.view(), self.store.commit_times());
         let horizon_ms = rule.policy.horizon_ms(now_ms);
-        let heads = view.heads.iter().map(|head| head.id).collect();
+        let heads = view.head_ids();
         let has_expired = |stamp: &Stamp| times.time_of(*stamp).arrived_ms <= horizon_ms;
         let mut vectors = Vec::new();
         for record in walk_records(&*view.stage, heads, has_expired)?.1 {
@@ -139,33 +132,32 @@ impl Volume {
         Ok(joined.into_iter().collect())
     }
 
-    /// Like [`Self::plan_cut`], with a point among the [`Self::expired_commits`] of other members.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read.
-    pub fn plan_cut_within(
+    /// Finds the cut of `view` that `rule` asks for at `now_ms`, and that passes none of `mirrors`.
+    /// The point lies within each of `limits`: the [`Self::expired_commits`] of other members.
+    pub(in crate::volume) fn plan_cut(
         &self,
+        (view, removals): (View, Arc<HistoryRemovals>),
         rule: &HistoryRule,
         now_ms: u64,
         mirrors: &[MirrorPosition],
         limits: &[VersionVector],
     ) -> VolumeResult<CutPlan> {
-        let (view, gaps) =
-            self.run_on_worker(|it| it.volume.gaps().map(|gaps| (it.volume.view(), gaps)))??;
-        let (records, _) = records_since(&view, &gaps.points)?;
-        let (history, times) = (outline(&records), self.commit_times());
+        let (records, _) = records_since(&view, &removals.points)?;
+        let (history, times) = (outline(&records), self.store.commit_times());
+        // Age counts from the arrival on this node, so an author's wrong clock cannot expire a
+        // commit. A commit that another member still keeps never expires here.
         let arrivals = commit_dates(&history, |stamp| {
             match limits.iter().all(|it| contains(it, &stamp)) {
                 true => times.time_of(stamp).arrived_ms,
                 false => u64::MAX,
             }
         });
-        let (mut points, mut expired_commits) = (gaps.points.clone(), 0);
+        let (mut points, mut expired_commits) = (removals.points.clone(), 0);
         let wanted = choose_point(&history, &arrivals, rule.policy.horizon_ms(now_ms));
         let (point, held_by) =
-            self.limit_to_mirrors((&view, &gaps), (&records, &history), wanted, mirrors)?;
+            self.limit_to_mirrors((&view, &removals), (&records, &history), wanted, mirrors)?;
         if let Some(at) = point
-            && self.differs_from_points(&view, &gaps, &records[at])?
+            && self.differs_from_points(&view, &removals, &records[at])?
         {
             let (commit, stamp) = (records[at].id, records[at].stamp);
             let seen = commit::decode(&*view.stage, &commit)?.head.seen;
@@ -174,27 +166,25 @@ impl Volume {
                 stamp,
                 seen,
             });
+            // An earlier point stays if it is concurrent with the new one.
             points = latest_points(points);
             let expired = ancestry(&history, &history[at].parents);
             expired_commits = expired.into_iter().filter(|it| *it).count() as u64;
         }
-        let midnights = [
-            rule.policy.day_ends_ms(now_ms),
-            rule.policy.month_ends_ms(now_ms),
-        ]
-        .concat();
+        let midnights = midnights(&rule.policy, now_ms).into_iter();
+        // Snapshots follow the dates that users see, not the arrivals.
         let time_of = |stamp| times.time_of(stamp).ms;
         let until_ms = points.iter().map(|it| time_of(it.stamp)).max().unwrap_or(0);
         let snapshots = choose_snapshots(
-            &gaps,
+            &removals,
             (&records, &history),
-            midnights.into_iter(),
+            midnights,
             until_ms,
             time_of,
         );
-        let mut notes = gaps.cuts.iter().filter(|it| !it.1.points.is_empty());
-        let is_new = points != gaps.points
-            || !snapshots.iter().eq(gaps.snapshots())
+        let mut notes = removals.cuts.iter().filter(|it| !it.1.points.is_empty());
+        let is_new = points != removals.points
+            || !snapshots.iter().eq(removals.snapshots())
             || notes.any(|it| it.1.ref_patterns != rule.ref_patterns);
         let ref_patterns = rule.ref_patterns.clone();
         Ok(CutPlan {
@@ -206,7 +196,7 @@ impl Volume {
             },
             kept_commits: records.len() as u64 - expired_commits,
             view,
-            gaps,
+            removals,
             is_new,
             expired_commits,
             held_by,
@@ -218,91 +208,71 @@ impl Volume {
     fn differs_from_points(
         &self,
         view: &View,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         record: &RecordOutline,
     ) -> VolumeResult<bool> {
-        let other_refs = |state: crate::model::record::state::RecordState| {
-            state.refs(self.source(view)).map(|mut refs| {
-                refs.0.remove(CUT);
-                refs
-            })
-        };
-        for point in &gaps.points {
-            let old = commit::decode(&*view.stage, &point.commit)?;
-            if (old.state.ids, old.head.content) == (record.state.ids, record.content)
-                && other_refs(old.state)? == other_refs(record.state)?
-            {
+        let src = self.store.source(view);
+        for point in &removals.points {
+            let old = RecordOutline::from(commit::decode(src.objs, &point.commit)?);
+            if old.without_cuts(src)? == record.without_cuts(src)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn complete_plan(&self, plan: &CutPlan) -> VolumeResult<KeptHistory> {
-        self.find_kept_history(&plan.view, &plan.gaps, plan.cut.clone())
+    /// Works out what a plan keeps. Reads the whole kept history.
+    pub(in crate::volume) fn complete_plan(&self, plan: &CutPlan) -> VolumeResult<KeptHistory> {
+        self.find_kept_history(&plan.view, &plan.removals, plan.cut.clone())
     }
 
-    /// Commits a plan. Returns `false` if the plan removes nothing or is outdated.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error, without any effect.
-    pub fn commit_cut(&self, plan: &CutPlan) -> VolumeResult<bool> {
-        let kept = self.complete_plan(plan)?;
-        if kept.cut.absent.is_empty() || kept.cut.points.is_empty() {
+    /// Commits a cut that was planned for the removals `planned`. Returns `false` if the plan is
+    /// outdated.
+    pub(in crate::volume) fn commit_cut(
+        &self,
+        writer: &mut dyn CommitWriter,
+        planned: &HistoryRemovals,
+        mut kept: KeptHistory,
+    ) -> VolumeResult<bool> {
+        writer.commit(false)?;
+        let (view, removals) = (self.store.view(), self.removals()?);
+        let (objs, cut) = (&*view.stage, &kept.cut);
+        let notes = |of: &HistoryRemovals| Vec::from_iter(of.cuts.iter().map(|it| it.0.to));
+        // The new note replaces all others, so it must have been planned with each of them. A head
+        // that builds on a commit before the point needs that commit.
+        if notes(&removals) != notes(planned)
+            || !late_heads(objs, view.heads.iter(), &cut.points, &cut.examined)?.is_empty()
+        {
             return Ok(false);
         }
-        let planned = plan.gaps.clone();
-        self.run_on_worker(move |worker| {
-            worker.commit(false)?;
-            let (view, gaps) = (worker.volume.view(), worker.volume.gaps()?);
-            let notes =
-                |gaps: &HistoryGaps| -> Vec<Oid> { gaps.cuts.iter().map(|it| it.0.to).collect() };
-            let cut = &kept.cut;
-            if notes(&gaps) != notes(&planned)
-                || !late_heads(&*view.stage, view.heads.iter(), &cut.points, &cut.examined)?
-                    .is_empty()
-            {
-                return Ok(false);
-            }
-            let kept = match has_unexamined_push(&*view.stage, &view.heads, &cut.examined)? {
-                true => worker.volume.find_kept_history(&view, &gaps, kept.cut)?,
-                false => kept,
-            };
-            let work = GapCommit {
-                cut: Some(kept),
-                ..GapCommit::default()
-            };
-            worker.commit_gaps(&view, &gaps, work).map(|()| true)
-        })?
+        // Folder commits since the plan only extend what is kept, but a push can reach further back.
+        if has_unexamined_push(objs, &view.heads, &cut.examined)? {
+            kept = self.find_kept_history(&view, &removals, kept.cut)?;
+        }
+        let work = RemovalCommit {
+            cut: Some(kept),
+            ..RemovalCommit::default()
+        };
+        self.commit_removal(writer, &view, &removals, work)?;
+        Ok(true)
     }
 
-    /// Measures what the repository keeps under a plan.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read.
-    pub fn measure_history(&self, plan: &CutPlan) -> VolumeResult<HistoryUsage> {
-        let (kept, objs) = (self.complete_plan(plan)?, &*plan.view.stage);
-        let mut gaps = kept.object_gaps(&plan.gaps);
-        gaps.edges.extend(&kept.ref_edges);
-        let mut live = LiveObjects::new(self.repo.clone(), Arc::new(gaps));
-        let heads = plan
-            .view
-            .heads
-            .iter()
-            .map(|head| head.id)
-            .chain(kept.anchors());
-        live.add(
-            objs,
-            heads.chain(kept.blobs).chain(kept.trees),
-            PurgedBlobs::Skip,
-        )?;
-        self.flush_held()?;
+    /// Measures what the repository keeps under a plan. Every object must be in a pack.
+    pub(in crate::volume) fn measure(
+        &self,
+        plan: &CutPlan,
+        kept: KeptHistory,
+    ) -> VolumeResult<HistoryUsage> {
+        let (objs, mut removed) = (&*plan.view.stage, kept.removed_objects(&plan.removals));
+        // The first walk stops at these edges, so the second finds what only refs need.
+        removed.edges.extend(&kept.ref_edges);
+        let mut live = LiveObjects::new(self.repo.clone(), Arc::new(removed));
+        let heads = plan.view.head_ids().into_iter().chain(kept.anchors());
+        let roots = heads.chain(kept.blobs).chain(kept.trees);
+        live.add(objs, roots, PurgedBlobs::Skip)?;
         let kept_bytes = live.take_list().disk_bytes(&self.repo)?;
-        live.add(
-            objs,
-            kept.ref_edges.iter().map(|it| it.1),
-            PurgedBlobs::Skip,
-        )?;
+        let roots = kept.ref_edges.iter().map(|it| it.1);
+        live.add(objs, roots, PurgedBlobs::Skip)?;
         let ref_bytes = live.take_list().disk_bytes(&self.repo)?;
         Ok(HistoryUsage {
             kept_bytes,

@@ -11,28 +11,28 @@ use super::{ActivePurge, content_hash, has_content, records_with};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::model::record::commit::{has_seen, join_seen};
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
-use crate::model::record::gaps::{HistoryGaps, PurgeOrder};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::refs::RefValue;
+use crate::model::record::removal::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
+use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::storage::git::objects::ObjectStore;
-use crate::volume::gaps::adopt::knows;
-use crate::volume::gaps::git_blob;
-use crate::volume::gaps::kept::walk_records;
-use crate::volume::gaps::select::{FoundContent, FoundContents, PurgeSearch};
+use crate::volume::VolumeResult;
+use crate::volume::removal::HistoryRemover;
+use crate::volume::removal::git_blob;
+use crate::volume::removal::kept::walk_records;
+use crate::volume::removal::select::{FoundContent, FoundContents, PurgeSearch};
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::{Volume, VolumeResult};
 
 /// The most paths that are named for content which stays anyway.
 const NAMED_PATHS_MAX: usize = 10;
 
 /// What the purges of a view do to the heads that have not seen them.
 #[derive(Debug, Default)]
-pub(in crate::volume::gaps) struct LateEffects {
-    pub(in crate::volume::gaps) purges: Vec<ActivePurge>,
+pub(in crate::volume::removal) struct LateEffects {
+    pub(in crate::volume::removal) purges: Vec<ActivePurge>,
     /// The further content to erase.
-    pub(in crate::volume::gaps) extension: PurgeOrder,
-    pub(in crate::volume::gaps) findings: PurgeFindings,
+    pub(in crate::volume::removal) extension: PurgeOrder,
+    pub(in crate::volume::removal) findings: PurgeFindings,
 }
 
 /// Which versions of its path a purge may remove without having listed them.
@@ -76,7 +76,7 @@ struct BlobPlaces {
 
 /// One purge, applied to one view.
 struct LateExamination<'a> {
-    volume: &'a Volume,
+    remover: &'a HistoryRemover,
     view: &'a View,
     /// The purges that users made, and that the findings count for.
     roots: BTreeSet<Oid>,
@@ -87,45 +87,45 @@ struct LateExamination<'a> {
     effects: &'a mut LateEffects,
 }
 
-fn reach_of(gaps: &HistoryGaps, note: &RefValue, order: &PurgeOrder) -> PurgeReach {
+fn reach_of(removals: &HistoryRemovals, note: &RefValue, order: &PurgeOrder) -> PurgeReach {
     match order.scope.as_ref().map(|scope| scope.before_ms) {
         Some(None) => PurgeReach::WholePath,
         Some(Some(ms)) => PurgeReach::Before(ms),
-        None if gaps.extended_by(note).is_some() => PurgeReach::Extension,
+        None if removals.extended_by(note).is_some() => PurgeReach::Extension,
         None => PurgeReach::OneVersion,
     }
 }
 
-impl Volume {
+impl HistoryRemover {
     /// Examines the heads that have not seen some purge of the view.
-    pub(in crate::volume::gaps) fn examine_late_heads(
+    pub(in crate::volume::removal) fn examine_late_heads(
         &self,
         view: &View,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
     ) -> VolumeResult<LateEffects> {
-        let is_informed = |head: &HeadInfo, note: &RefValue| knows(head, note.stamp.dot());
-        let mut open: Vec<_> = gaps.purges.iter().collect();
+        let is_informed = |head: &HeadInfo, note: &RefValue| head.has_seen(note.stamp.dot());
+        let mut open: Vec<_> = removals.purges.iter().collect();
         open.retain(|it| !view.heads.iter().all(|head| is_informed(head, &it.0)));
         let mut whole_paths = Vec::new();
         for (note, order) in &open {
-            if reach_of(gaps, note, order) == PurgeReach::WholePath {
+            if reach_of(removals, note, order) == PurgeReach::WholePath {
                 whole_paths.push(VolumePath::new(&order.label)?);
             }
         }
         let mut effects = LateEffects::default();
         for (note, order) in open {
-            let roots = gaps.extended_by(note).cloned();
+            let roots = removals.extended_by(note).cloned();
             let roots = roots.unwrap_or_else(|| [note.to].into());
             let mut targets = whole_paths.clone();
-            for (_, root) in gaps.purges.iter().filter(|it| roots.contains(&it.0.to)) {
+            for (_, root) in removals.purges.iter().filter(|it| roots.contains(&it.0.to)) {
                 targets.push(VolumePath::new(&root.label)?);
             }
             let informed = view.heads.iter().filter(|head| is_informed(head, note));
             let examination = LateExamination {
-                volume: self,
+                remover: self,
                 view,
                 roots,
-                reach: reach_of(gaps, note, order),
+                reach: reach_of(removals, note, order),
                 targets,
                 active: ActivePurge {
                     informed: informed.cloned().collect(),
@@ -133,17 +133,17 @@ impl Volume {
                 },
                 effects: &mut effects,
             };
-            examination.run(gaps, order, &whole_paths)?;
+            examination.run(removals, order, &whole_paths)?;
         }
         Ok(effects)
     }
 
     /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`.
     /// That release lists no such path.
-    pub(in crate::volume::gaps) fn find_endangered_versions(
+    pub(in crate::volume::removal) fn find_endangered_versions(
         &self,
         view: &View,
-        arrived: &HistoryGaps,
+        arrived: &HistoryRemovals,
     ) -> VolumeResult<BTreeSet<UnlistedVersion>> {
         let (objs, mut versions) = (&*view.stage, BTreeSet::new());
         for (note, order) in &arrived.purges {
@@ -185,16 +185,16 @@ impl LateExamination<'_> {
 
     fn run(
         mut self,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         order: &PurgeOrder,
         whole_paths: &[VolumePath],
     ) -> VolumeResult<()> {
-        let (volume, view, informed) = (self.volume, self.view, self.active.informed.clone());
-        let search = PurgeSearch::new(volume, view, &informed)?;
+        let (remover, view, informed) = (self.remover, self.view, self.active.informed.clone());
+        let search = PurgeSearch::new(remover, view, &informed)?;
         let (target, mut found) = (VolumePath::new(&order.label)?, FoundContents::default());
         if self.reach != PurgeReach::Extension {
-            found = search.versions_of(gaps, &target)?;
-            volume.narrow(view, &mut found, &target, None)?;
+            found = search.versions_of(removals, &target)?;
+            remover.narrow(view, &mut found, &target, None)?;
             found.0.retain(|id, _| !self.active.blobs.contains(id));
         }
         // Other attributes can give purged content an exported form that the purge lacks.
@@ -205,7 +205,7 @@ impl LateExamination<'_> {
         wanted.extend(forms.keys());
 
         let places = self.locate(&search, &wanted, wanted.len() > self.active.blobs.len())?;
-        for (_, _, kept) in gaps.kept_versions() {
+        for (_, _, kept) in removals.kept_versions() {
             let place = (VolumePath::new(&kept.path)?, kept.blob);
             if self.roots.contains(&kept.purge) && !self.is_target(&place.0) {
                 self.active.spared.insert(place);
@@ -243,8 +243,8 @@ impl LateExamination<'_> {
         wanted: &HashSet<Oid>,
         has_unlisted: bool,
     ) -> VolumeResult<BTreeMap<Oid, BlobPlaces>> {
-        let (volume, view, informed) = (self.volume, self.view, &self.active.informed);
-        let (objs, src) = (&*view.stage, volume.source(view));
+        let (remover, view, informed) = (self.remover, self.view, &self.active.informed);
+        let (objs, src) = (&*view.stage, remover.store.source(view));
         let seen = join_seen(informed.iter().map(|head| head.seen.as_slice()));
         let mut places: BTreeMap<Oid, BlobPlaces> = BTreeMap::new();
         for (record, blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
@@ -259,7 +259,7 @@ impl LateExamination<'_> {
                 let is_late = unseen.contains(&blob) || is_merged && !unseen.is_empty();
                 let file = CurrentFile {
                     id: record.id,
-                    paths: volume.paths_of(view, &record, &[blob].into())?,
+                    paths: remover.paths_of(view, &record, &[blob].into())?,
                     is_settled: is_merged && !is_late
                         || has_content(src, informed, record.id, blob)?,
                     is_late,
@@ -268,11 +268,9 @@ impl LateExamination<'_> {
             }
         }
 
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
-        let heads = view.heads.iter().map(|head| head.id).collect();
+        let cache = GraphCache::default();
+        let graph = cache.over(objs);
+        let heads = view.head_ids();
         let (_, shared) = walk_records(objs, heads, |stamp| has_seen(&seen, stamp.dot()))?;
         let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
         let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
@@ -282,13 +280,13 @@ impl LateExamination<'_> {
         let merge = view.commit.filter(|id| !is_of_head(id));
         let late = search.commit_ids();
         let late = late.filter(|id| !cut.contains(id) && Some(*id) != merge);
-        let mut commits = volume.trace_blobs(view, late, wanted)?;
+        let mut commits = remover.trace_blobs(view, late, wanted)?;
         let late = added_by(&commits);
         if late.is_empty() && !has_unlisted {
             return Ok(places);
         }
-        let known = volume.trace_blobs(view, graph.range(&informed, &[])?, wanted)?;
-        let cut = volume.trace_blobs(view, cut, wanted)?;
+        let known = remover.trace_blobs(view, graph.range(&informed, &[])?, wanted)?;
+        let cut = remover.trace_blobs(view, cut, wanted)?;
         let mut add =
             |all: BTreeSet<PlacedBlob>, field: fn(&mut BlobPlaces) -> &mut BTreeSet<VolumePath>| {
                 for (path, blob) in all {
@@ -299,7 +297,7 @@ impl LateExamination<'_> {
         add(added_by(&cut), |it| &mut it.cut);
         add(late, |it| &mut it.late);
         commits.extend(cut);
-        let in_refs = volume.places_in_refs(view, wanted)?;
+        let in_refs = remover.places_in_refs(view, wanted)?;
         let mut names = find_other_names(&commits, |path| self.is_target(path));
         names.retain(|place| !in_refs.contains_key(place));
         add(names, |it| &mut it.other_names);
@@ -335,11 +333,13 @@ impl LateExamination<'_> {
         let new = new.filter(|path| !places.known.contains(*path) && !places.cut.contains(*path));
         let mut fates = BTreeMap::new();
         for path in new {
+            // Content that this node has erased already cannot stay, whatever its path is.
             let stays = is_stored && self.is_other_file(path, places);
             fates.insert(path, stays);
         }
         for file in places.current.iter().filter(|it| !it.is_settled) {
             let mut paths = self.paths_outside(file);
+            // A purge of single versions says nothing about a write that it has not seen.
             if paths.is_empty() && file.is_late && self.reach != PurgeReach::WholePath {
                 paths.extend(file.paths.iter().map(|[shown, _]| shown));
             }
@@ -375,6 +375,7 @@ impl LateExamination<'_> {
             PurgeReach::Before(ms) if is_inherited && content.time_ms < ms => {
                 self.remove(blob, Some(&content.path), places)
             }
+            // An old version that the purge did not select is no news to the user.
             _ if is_inherited && !has_target(&places.late) => Ok(()),
             _ => {
                 let shown = places.current.iter().flat_map(|it| &it.paths);
@@ -409,6 +410,7 @@ impl LateExamination<'_> {
         for path in others.iter().take(NAMED_PATHS_MAX) {
             self.report(path, blob, true)?;
         }
+        // A blob is erased everywhere or nowhere, so one other path keeps it on the disk.
         if others.is_empty() {
             let sha256 = content_hash(&*self.view.stage, &blob)?.0;
             self.effects.extension.add(blob, sha256.0);

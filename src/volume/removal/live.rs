@@ -1,4 +1,4 @@
-//! Marks the objects that a set of roots reaches in a history with gaps.
+//! Marks the objects that a set of roots reaches in a history with removals.
 //!
 //! Invariant: an object that is missing without an excuse is an error, so a damaged repository is
 //! never pruned.
@@ -15,7 +15,7 @@ use crate::model::record::model::FileKind;
 use crate::model::record::{RecordResult, git_commit};
 use crate::storage::chunk::manifest;
 use crate::storage::git::closure;
-use crate::storage::git::objects::{ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 use crate::storage::git::prune::ObjectList;
 use crate::storage::git::repo::BareRepo;
 
@@ -32,7 +32,7 @@ pub(super) enum PurgedBlobs {
 #[derive(Debug)]
 pub(super) struct LiveObjects {
     repo: Arc<BareRepo>,
-    gaps: Arc<ObjectGaps>,
+    removed: Arc<RemovedObjects>,
     marked: HashSet<Oid>,
     /// The marked commits and trees below which purged blobs are marked too.
     marked_whole: HashSet<Oid>,
@@ -45,10 +45,10 @@ pub(super) struct LiveObjects {
 }
 
 impl LiveObjects {
-    pub(super) fn new(repo: Arc<BareRepo>, gaps: Arc<ObjectGaps>) -> Self {
+    pub(super) fn new(repo: Arc<BareRepo>, removed: Arc<RemovedObjects>) -> Self {
         Self {
             repo,
-            gaps,
+            removed,
             marked: HashSet::new(),
             marked_whole: HashSet::new(),
             local: HashSet::new(),
@@ -67,6 +67,7 @@ impl LiveObjects {
 
     /// Returns the marked commits that have an unmarked parent.
     pub(super) fn shallow_commits(&self) -> HashSet<Oid> {
+        // An edge whose parent stays for another reason needs no entry in the `shallow` file.
         let edges = self
             .cut_edges
             .iter()
@@ -92,7 +93,7 @@ impl LiveObjects {
         (kind, blob): (FileKind, Oid),
         purged: PurgedBlobs,
     ) -> RecordResult<()> {
-        let is_skipped = purged == PurgedBlobs::Skip && self.gaps.blobs.contains(&blob);
+        let is_skipped = purged == PurgedBlobs::Skip && self.removed.blobs.contains(&blob);
         if is_skipped || !kind.has_bytes() || !objs.has(&blob)? {
             return Ok(());
         }
@@ -134,10 +135,11 @@ impl LiveObjects {
             .map(|id| (id, Vec::new(), purged))
             .collect();
         while let Some((id, name, purged)) = stack.pop() {
-            let keeps = purged == PurgedBlobs::Keep && !self.gaps.blobs.is_empty();
-            if self.gaps.blobs.contains(&id) && !(keeps && objs.has(&id)?) {
+            let keeps = purged == PurgedBlobs::Keep && !self.removed.blobs.is_empty();
+            if self.removed.blobs.contains(&id) && !(keeps && objs.has(&id)?) {
                 continue;
             }
+            // An object that an earlier walk marked without its purged blobs needs a second visit.
             if !(self.mark(id, &name)? | (keeps && self.marked_whole.insert(id))) {
                 continue;
             }
@@ -146,7 +148,7 @@ impl LiveObjects {
             match object.kind {
                 ObjectKind::Tree => {
                     for entry in git_tree::read(objs, &id)? {
-                        if entry.is_tree() || self.gaps.blobs.contains(&entry.id) {
+                        if entry.is_tree() || self.removed.blobs.contains(&entry.id) {
                             stack.push((entry.id, entry.name, purged));
                         } else if entry.mode != GITLINK
                             && self.mark(entry.id, &entry.name)?
@@ -160,7 +162,7 @@ impl LiveObjects {
                     let commit = git_commit::read_exact(objs, &id)?;
                     let is_record = is_record_commit(&commit) && commit::decode(objs, &id).is_ok();
                     for parent in commit.parents {
-                        let is_cut = self.gaps.edges.contains(&(id, parent));
+                        let is_cut = self.removed.edges.contains(&(id, parent));
                         match is_cut || objs.hides_parent(&id, &parent) {
                             true => self.cut_edges.push((id, parent)),
                             false => children.push(parent),

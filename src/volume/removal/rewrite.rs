@@ -97,6 +97,7 @@ impl<'a> HistoryFilter<'a> {
 
     /// Returns the new form of an object, or `None` if nothing of it remains.
     pub(super) fn rewrite(&mut self, root: Oid) -> RecordResult<Option<Oid>> {
+        // An explicit stack, because a history can be far deeper than the call stack.
         let mut stack = vec![root];
         while let Some(&id) = stack.last() {
             if self.results.contains_key(&id) {
@@ -162,6 +163,7 @@ impl<'a> HistoryFilter<'a> {
                 let tree = tree.map_or_else(|| git_tree::put(self.objs, Vec::new()), Ok)?;
                 let mut lines = vec![format!("tree {tree}\n")];
                 for line in parents.iter().flatten().map(|id| format!("parent {id}\n")) {
+                    // Two parents that differed only in purged content have become one commit.
                     if !lines.contains(&line) {
                         lines.push(line);
                     }
@@ -178,6 +180,7 @@ impl<'a> HistoryFilter<'a> {
                     return Ok(None);
                 };
                 let rest = object.data.split_once_str("\n").unwrap_or_default().1;
+                // The signature covers the old target, and would be invalid.
                 let unsigned = rest.rfind("\n-----BEGIN ").map_or(rest, |at| &rest[..=at]);
                 [format!("object {target}\n").as_bytes(), unsigned].concat()
             }

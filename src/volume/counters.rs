@@ -48,6 +48,14 @@ impl BranchCounters {
         self.seq = stamp.seq;
     }
 
+    /// Consumes the stamp for a commit on `heads`. Also returns the number of allocated file ids.
+    pub fn take_stamp(&mut self, heads: &[HeadInfo], wall_ms: u64) -> (Stamp, u64) {
+        self.observe_heads(heads);
+        let stamp = self.peek_stamp(wall_ms);
+        self.consume_stamp(stamp);
+        (stamp, self.births)
+    }
+
     /// Advances the clock so that future local commits are later than `heads`.
     pub fn observe_heads(&mut self, heads: &[HeadInfo]) {
         let latest = heads.iter().map(|h| h.stamp.hlc).max();

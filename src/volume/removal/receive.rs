@@ -1,4 +1,4 @@
-//! Checks what peers and git clients send against the gaps of the history.
+//! Checks what peers and git clients send against the removals of the history.
 //!
 //! Invariant: purged content does not come back through a node or a clone that predates the purge.
 
@@ -6,77 +6,81 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::adopt::{heads_to_adopt, knows};
+use super::HistoryRemover;
+use super::adopt::add_note;
+use super::adopt::heads_to_adopt;
 use super::git_blob;
 use super::purge::places::{compare_trees, is_within};
+use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::model::merge::ref_table::RefTable;
 use crate::model::record::change::RecordChange;
 use crate::model::record::commit::has_seen;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::{AbsentParent, HistoryCut, HistoryGaps, put_note};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::ref_markers::CUT;
-use crate::model::record::{RecordStore, git_commit, trie};
+use crate::model::record::removal::{AbsentParent, HistoryCut, HistoryRemovals};
+use crate::model::record::{RecordStore, git_commit};
 use crate::storage::git::closure::peeled_commit;
-use crate::storage::git::objects::{GappedStore, ObjectError, ObjectGaps, ObjectStore};
+use crate::storage::git::objects::{ObjectError, ObjectStore, RemovedObjects};
 use crate::storage::git::repack::find_in_packs;
 use crate::volume::error::VolumeError;
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::{Volume, VolumeResult, derive};
+use crate::volume::{VolumeResult, derive};
 
-/// The gaps that apply to received heads.
+/// The removals that apply to received heads.
 #[derive(Debug, Default)]
-pub struct ReceivedGaps {
+pub struct ReceivedRemovals {
     /// The objects that may be missing.
-    pub objects: Arc<ObjectGaps>,
+    pub objects: Arc<RemovedObjects>,
     /// A head builds on a commit before the cut. If its closure is incomplete, the sender is about to
     /// make a commit that accounts for the cut.
     pub predates_cut: bool,
 }
 
-impl Volume {
+impl HistoryRemover {
     /// Examines heads that `objs` has in quarantine.
     ///
     /// # Errors
     /// Fails with [`VolumeError::PredatesPurge`] if the sender has yet to apply a purge, or if a
     /// head lacks purged content that its author has written again.
-    pub fn screen_heads(&self, objs: &dyn ObjectStore, ids: &[Oid]) -> VolumeResult<ReceivedGaps> {
-        let (view, own) = (self.view(), self.gaps()?);
-        let heads = ids
-            .iter()
-            .map(|id| derive::read_head(self.source_of(objs), *id));
-        let mut heads = derive::frontier_of(heads.collect::<VolumeResult<_>>()?);
+    pub fn screen_heads(
+        &self,
+        objs: &dyn ObjectStore,
+        ids: &[Oid],
+    ) -> VolumeResult<ReceivedRemovals> {
+        let (view, own) = (self.store.view(), self.removals()?);
+        let mut heads = derive::frontier_of(derive::read_heads(self.store.source_of(objs), ids)?);
         heads.retain(|head| !view.contains(&[head.stamp.dot()]));
-        let mut received = ReceivedGaps {
+        let mut received = ReceivedRemovals {
             objects: own.objects.clone(),
             predates_cut: false,
         };
         for head in &heads {
             let theirs = match head.state.refs == view.state.refs {
                 true => own.clone(),
-                false => Arc::new(HistoryGaps::read(objs, [head.state.refs])?),
+                false => Arc::new(HistoryRemovals::read(objs, [head.state.refs])?),
             };
             // If each side lacks a note of the other, one of them has to go first.
             if theirs
-                .removals()
+                .notes()
                 .all(|note| view.contains(&[note.stamp.dot()]))
             {
-                if own.purges.iter().any(|it| !knows(head, it.0.stamp.dot())) {
+                // The head may have purged content in new commits. Its author gets the purge from
+                // this node, applies it, and offers the result.
+                if own.purges.iter().any(|it| !head.has_seen(it.0.stamp.dot())) {
                     return Err(VolumeError::PredatesPurge);
                 }
-                if own.removals().any(|note| !knows(head, note.stamp.dot())) {
+                if own.notes().any(|note| !head.has_seen(note.stamp.dot())) {
                     let all = view.heads.iter().chain([head]).map(|it| it.state.refs);
-                    let late = heads_to_adopt(
-                        objs,
-                        std::slice::from_ref(head),
-                        &HistoryGaps::read(objs, all)?,
-                    );
+                    let all = HistoryRemovals::read(objs, all)?;
+                    let late = heads_to_adopt(objs, std::slice::from_ref(head), &all);
                     // A commit that cannot be read is one that the cut has removed.
                     received.predates_cut |= !late.is_ok_and(|it| it.is_empty());
                 }
             }
+            // The sender may have pruned already, so the sender's notes excuse objects too.
             if !theirs.is_empty() && !Arc::ptr_eq(&theirs, &own) {
                 let all = Arc::make_mut(&mut received.objects);
                 all.edges.extend(&theirs.objects.edges);
@@ -87,7 +91,7 @@ impl Volume {
                 let unseen = own
                     .purges
                     .iter()
-                    .filter(|it| !knows(head, it.0.stamp.dot()));
+                    .filter(|it| !head.has_seen(it.0.stamp.dot()));
                 let mut purged = theirs.objects.blobs.clone();
                 purged.extend(unseen.flat_map(|it| &it.1.blobs));
                 self.check_new_versions(objs, &view, head, &purged)?;
@@ -104,13 +108,10 @@ impl Volume {
         head: &HeadInfo,
         purged: &HashSet<Oid>,
     ) -> VolumeResult<()> {
-        let (src, seen) = (RecordStore::new(objs, &self.cache), view.seen());
+        let (src, seen) = (RecordStore::new(objs, &self.store.cache), view.seen());
         let mut check = |record: &Record| {
-            for version in record
-                .content
-                .iter()
-                .filter(|it| !has_seen(&seen, it.stamp.dot()))
-            {
+            let versions = record.content.iter();
+            for version in versions.filter(|it| !has_seen(&seen, it.stamp.dot())) {
                 let id = git_blob(objs, version.kind, version.blob)?;
                 if purged.contains(&id) && !objs.has(&id)? {
                     return Err(ObjectError::Missing(id).into());
@@ -119,13 +120,9 @@ impl Volume {
             Ok(())
         };
         match view.heads.first() {
-            Some(own) => trie::visit_differing(
-                src,
-                &[own.state.ids, head.state.ids],
-                &mut |_, row: &[Option<&Record>]| {
-                    row.last().copied().flatten().map_or(Ok(()), &mut check)
-                },
-            )?,
+            Some(own) => src.visit_changed([own.state.ids, head.state.ids], |_, _, record| {
+                record.map_or(Ok(()), &mut check)
+            })?,
             None => head.state.records(src)?.iter().try_for_each(check)?,
         }
         Ok(())
@@ -135,13 +132,13 @@ impl Volume {
     /// purge can lack objects, so the peer has to ask for a later head.
     #[must_use]
     pub fn servable_heads(&self, want: &[Oid]) -> Vec<Oid> {
-        let (view, gaps) = (self.view(), self.gaps().unwrap_or_default());
+        let (view, removals) = (self.store.view(), self.removals().unwrap_or_default());
         let is_informed =
-            |head: HeadInfo| gaps.removals().all(|note| knows(&head, note.stamp.dot()));
+            |head: HeadInfo| removals.notes().all(|note| head.has_seen(note.stamp.dot()));
         let is_whole = |id: Oid| {
-            gaps.is_empty()
+            removals.is_empty()
                 || view.heads.iter().any(|head| head.id == id)
-                || derive::read_head(self.source(&view), id).is_ok_and(is_informed)
+                || derive::read_head(self.store.source(&view), id).is_ok_and(is_informed)
         };
         let stored = want.iter().filter(|id| self.repo.has(id).unwrap_or(false));
         stored.copied().filter(|id| is_whole(*id)).collect()
@@ -152,8 +149,8 @@ impl Volume {
     /// # Errors
     /// Fails if the quarantine cannot be read.
     pub fn find_purged_in(&self, quarantine: &Path) -> VolumeResult<Option<Oid>> {
-        let gaps = self.gaps()?;
-        let found = find_in_packs(&quarantine.join("pack"), &gaps.objects.blobs)?;
+        let removals = self.removals()?;
+        let found = find_in_packs(&quarantine.join("pack"), &removals.objects.blobs)?;
         Ok(found
             .into_iter()
             .find(|id| self.check_not_purged(FileKind::File, *id).is_err()))
@@ -167,35 +164,33 @@ impl Volume {
         table: &RefTable,
         tip: Oid,
     ) -> VolumeResult<Option<Oid>> {
-        let (objs, gaps) = (&*view.stage, self.gaps()?);
-        if gaps.purges.is_empty() {
+        let (objs, removals) = (&*view.stage, self.removals()?);
+        if removals.purges.is_empty() {
             return Ok(None);
         }
         let Some(tip) = peeled_commit(objs, tip)? else {
             return Ok(None);
         };
-        let mut shown = Vec::new();
-        for content in view.heads.iter().filter_map(|head| head.content) {
-            shown.push(self.exported_in(&view.heads, content)?);
-        }
+        let mut shown = self.export.head_commits(view)?;
         for entry in table.visible.values() {
             shown.extend(peeled_commit(objs, entry.to)?);
         }
         // Content that stays for the sake of another path must not return to the purged path.
         let mut closed = Vec::new();
-        for (_, _, kept) in gaps.kept_versions() {
-            for (_, order) in gaps.purges.iter().filter(|it| it.0.to == kept.purge) {
+        for (_, _, kept) in removals.kept_versions() {
+            for (_, order) in removals.purges.iter().filter(|it| it.0.to == kept.purge) {
                 closed.push((VolumePath::new(&order.label)?, kept.blob));
             }
         }
-        for id in self.graph(objs).range(&[tip], &shown)? {
+        for id in self.store.graph(objs).range(&[tip], &shown)? {
             let commit = git_commit::read(objs, &id)?;
-            let added_to = |base| compare_trees(objs, base, commit.tree, &gaps.objects.blobs);
+            let added_to = |base| compare_trees(objs, base, commit.tree, &removals.objects.blobs);
             let mut bases = Vec::new();
             for parent in &commit.parents {
                 bases.push(git_commit::read(objs, parent)?.tree);
             }
             let mut added = added_to(bases.pop())?.added;
+            // A merge brings a blob only if none of its parents has the blob at that path.
             while let Some(base) = bases.pop().filter(|_| !added.is_empty()) {
                 let also: HashSet<_> = added_to(Some(base))?.added.into_iter().collect();
                 added.retain(|place| also.contains(place));
@@ -217,6 +212,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error.
     pub fn expect_shallow_commits(&self, mut commits: Vec<Oid>) -> VolumeResult<()> {
+        // A stored commit may have its parents here, and must not lose them.
         commits.retain(|id| matches!(self.repo.has(id), Ok(false)));
         Ok(self.repo.add_shallow(commits)?)
     }
@@ -228,26 +224,20 @@ impl Volume {
         stage: &dyn ObjectStore,
         pushed: impl Iterator<Item = Oid>,
     ) -> VolumeResult<Option<RecordChange>> {
-        let gaps = self.gaps()?;
-        if gaps.points.is_empty() {
+        let removals = self.removals()?;
+        if removals.points.is_empty() {
             return Ok(None);
         }
         let tips = pushed.filter_map(|id| peeled_commit(stage, id).transpose());
         let (tips, mut absent) = (tips.collect::<Result<Vec<_>, _>>()?, BTreeSet::new());
         // Until the prune, the repository has more history than the branch.
-        let objs = &GappedStore {
-            objs: stage,
-            gaps: &gaps.objects,
-        };
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
+        let (objs, cache) = (removals.cut_store(stage), GraphCache::default());
+        let graph = cache.over(&objs);
         for id in graph.range(&tips, view.commit.as_slice())? {
             if self.repo.is_shallow(&id) {
                 let parents = git_commit::read_exact(stage, &id)?.parents.into_iter();
                 let lost = parents.filter(|it| {
-                    stage.hides_parent(&id, it) && !gaps.objects.edges.contains(&(id, *it))
+                    stage.hides_parent(&id, it) && !removals.objects.edges.contains(&(id, *it))
                 });
                 absent.extend(lost.map(|parent| AbsentParent { child: id, parent }));
             }
@@ -259,18 +249,7 @@ impl Volume {
             absent: absent.into_iter().collect(),
             ..HistoryCut::default()
         };
-        let to = Some(put_note(
-            stage,
-            &cut,
-            BTreeSet::new(),
-            None,
-            crate::base::clock::now_ms(),
-        )?);
-        Ok(Some(RecordChange::Ref {
-            name: CUT.to_owned(),
-            base: Vec::new(),
-            to,
-        }))
+        Ok(Some(add_note(stage, CUT, &cut, clock::now_ms())?))
     }
 
     /// Returns the start of the complete history, if a fetch brings a commit without its parents.
@@ -278,10 +257,10 @@ impl Volume {
     /// # Errors
     /// Fails if a commit cannot be read.
     pub fn fetch_reaches_cut(&self, wants: &[Oid], haves: &[Oid]) -> VolumeResult<Option<u64>> {
-        let Some(from_ms) = self.complete_from_ms(&*self.gaps()?) else {
+        let Some(from_ms) = self.complete_from_ms(&*self.removals()?) else {
             return Ok(None);
         };
-        let graph = self.graph(&*self.repo);
+        let graph = self.store.graph(&*self.repo);
         let commits = |ids: &[Oid]| -> Vec<Oid> {
             ids.iter()
                 .copied()

@@ -1,8 +1,8 @@
-//! The replicated record of what a volume's history lacks on purpose: cuts and purges.
+//! The replicated record of a volume's removals: its cuts and its purges.
 //!
-//! Each cut and each purge is a note: a commit that an internal ref names. The gaps are therefore
-//! a function of the heads, and a merge gives the same result on every node, whether or not the
-//! node has removed the objects yet. `docs/dev/removal.md` has the design.
+//! Each cut and each purge is a note: a commit that an internal ref names. The removals are
+//! therefore a function of the heads, and a merge gives the same result on every node, whether or
+//! not the node has pruned yet. `docs/dev/removal.md` has the design.
 
 pub mod findings;
 
@@ -19,7 +19,7 @@ use crate::base::id::{BranchId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::commit::{has_seen, join_seen};
 use crate::model::record::git_commit;
-use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::git_commit::GitCommit;
 use crate::model::record::git_tree;
 use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
 use crate::model::record::model::oid_bytes;
@@ -27,7 +27,8 @@ use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES};
 use crate::model::record::refs;
 use crate::model::record::refs::RefValue;
 use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{ObjectGaps, ObjectKind, ObjectStore};
+use crate::storage::git::objects::CutStore;
+use crate::storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
 
 const DATA_ENTRY: &[u8] = b"data";
 
@@ -139,7 +140,7 @@ impl PurgeOrder {
 
 /// The cuts and purges of one or more states.
 #[derive(Clone, Debug, Default)]
-pub struct HistoryGaps {
+pub struct HistoryRemovals {
     /// The cut notes, latest first.
     pub cuts: Vec<(RefValue, HistoryCut)>,
     /// The points of all cuts that are no ancestors of other points, latest first.
@@ -151,10 +152,10 @@ pub struct HistoryGaps {
     /// The purged blobs by the SHA-256 of their content.
     pub by_sha256: HashMap<[u8; 32], Vec<Oid>>,
     /// The objects that the notes excuse.
-    pub objects: Arc<ObjectGaps>,
+    pub objects: Arc<RemovedObjects>,
 }
 
-impl HistoryGaps {
+impl HistoryRemovals {
     /// Reads the notes that any of the given blobs of refs names.
     ///
     /// # Errors
@@ -180,7 +181,7 @@ impl HistoryGaps {
     /// Combines notes, which must be sorted latest first.
     #[must_use]
     pub fn new(cuts: Vec<(RefValue, HistoryCut)>, purges: Vec<(RefValue, PurgeOrder)>) -> Self {
-        let objects = ObjectGaps {
+        let objects = RemovedObjects {
             edges: cuts.iter().flat_map(|it| it.1.edges()).collect(),
             blobs: purges.iter().flat_map(|it| &it.1.blobs).copied().collect(),
         };
@@ -220,6 +221,7 @@ impl HistoryGaps {
     /// Returns the kept states before the cut, latest first.
     #[must_use]
     pub fn snapshots(&self) -> Vec<&KeptSnapshot> {
+        // Concurrent cuts usually list the same snapshots.
         let all: BTreeSet<_> = self.cuts.iter().flat_map(|it| &it.1.snapshots).collect();
         all.into_iter().rev().collect()
     }
@@ -230,8 +232,16 @@ impl HistoryGaps {
         join_seen(self.cuts.iter().map(|it| it.1.examined.as_slice()))
     }
 
+    /// Returns `objs` with its history ending at the cuts, as after a prune.
+    #[must_use]
+    pub fn cut_store<'a>(&'a self, objs: &'a dyn ObjectStore) -> CutStore<'a> {
+        let removed = &self.objects;
+        CutStore { objs, removed }
+    }
+
     /// Returns the notes that remove objects.
-    pub fn removals(&self) -> impl Iterator<Item = &RefValue> {
+    pub fn notes(&self) -> impl Iterator<Item = &RefValue> {
+        // A note without points only excuses parents that a push did not bring.
         let cuts = self.cuts.iter().filter(|it| !it.1.points.is_empty());
         (cuts.map(|it| &it.0)).chain(self.purges.iter().map(|it| &it.0))
     }
@@ -240,6 +250,7 @@ impl HistoryGaps {
 /// Returns the point that has the commit `dot` among its ancestors.
 #[must_use]
 pub fn stand_in(points: &[CutPoint], dot: Dot) -> Option<&CutPoint> {
+    // A version vector includes its own commit, but the point itself stays.
     (points.iter()).find(|point| has_seen(&point.seen, dot) && point.stamp.dot() != dot)
 }
 
@@ -264,7 +275,7 @@ pub fn put_note(
     kept: Option<Oid>,
     time_ms: u64,
 ) -> RecordResult<Oid> {
-    let data = postcard::to_extend(value, vec![format::GAPS]).map_err(RecordError::Encode)?;
+    let data = postcard::to_extend(value, vec![format::REMOVALS]).map_err(RecordError::Encode)?;
     let entry = |mode, name: &[u8], id| TreeEntry {
         mode,
         name: name.to_vec(),
@@ -272,20 +283,10 @@ pub fn put_note(
     };
     let mut entries = vec![entry(FILE, DATA_ENTRY, objs.put(ObjectKind::Blob, data)?)];
     entries.extend(kept.map(|tree| entry(TREE, b"kept", tree)));
-    let author = identity(
-        NAME,
-        EMAIL,
-        i64::try_from(time_ms / 1000).unwrap_or(i64::MAX),
-    );
-    let note = GitCommit {
-        tree: git_tree::put(objs, entries)?,
-        parents: parents.into_iter().collect(),
-        committer: author.clone(),
-        author,
-        extra: Vec::new(),
-        message: b"gap\n".to_vec(),
-    };
-    note.put(objs)
+    let seconds = i64::try_from(time_ms / 1000).unwrap_or(i64::MAX);
+    let tree = git_tree::put(objs, entries)?;
+    // The message is part of the stored format.
+    GitCommit::by_cellfs(tree, Vec::from_iter(parents), seconds, b"gap\n").put(objs)
 }
 
 fn read_notes<T: DeserializeOwned>(
@@ -294,6 +295,7 @@ fn read_notes<T: DeserializeOwned>(
 ) -> RecordResult<Vec<(RefValue, T)>> {
     let mut notes = Vec::new();
     for value in values.into_iter().rev() {
+        // The refs of a past state can name a note that a later cut has removed.
         if !objs.has(&value.to)? {
             continue;
         }
@@ -302,7 +304,7 @@ fn read_notes<T: DeserializeOwned>(
         let tree = git_commit::read(objs, &value.to)?.tree;
         let entry = git_tree::find(objs, &tree, DATA_ENTRY)?.ok_or_else(bad)?;
         let data = objs.get(&entry.id, ObjectKind::Blob)?;
-        let body = data.strip_prefix(&[format::GAPS]).ok_or_else(bad)?;
+        let body = data.strip_prefix(&[format::REMOVALS]).ok_or_else(bad)?;
         notes.push((value, postcard::from_bytes(body).map_err(|_| bad())?));
     }
     Ok(notes)

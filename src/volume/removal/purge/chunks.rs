@@ -7,34 +7,17 @@ use crate::base::path::VolumePath;
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::model::lifetime::VersionLifetime;
-use crate::model::record::gaps::PurgeScope;
 use crate::model::record::model::FileKind;
+use crate::model::record::removal::PurgeScope;
 use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::gaps::git_blob;
-use crate::volume::gaps::select::PurgeSearch;
+use crate::storage::git::objects::ObjectStore;
+use crate::volume::VolumeResult;
+use crate::volume::removal::HistoryRemover;
+use crate::volume::removal::git_blob;
+use crate::volume::removal::select::PurgeSearch;
 use crate::volume::versions::VersionIndex;
-use crate::volume::{Volume, VolumeResult};
 
-/// How much of a large file is read at a time.
-const READ_BYTES: u32 = 1 << 20;
-
-impl Volume {
-    /// Returns the git id that the content of a large file would have as a small file.
-    ///
-    /// # Errors
-    /// Fails if this node does not have all of the content.
-    pub fn hash_as_blob(&self, head: &Oid) -> VolumeResult<Oid> {
-        let len = self.manifest_head(head)?.len;
-        let mut hasher = gix::hash::hasher(gix::hash::Kind::Sha1);
-        hasher.update(&gix::objs::encode::loose_header(ObjectKind::Blob, len));
-        for at in (0..len).step_by(READ_BYTES as usize) {
-            hasher.update(&self.read_large(head, at, READ_BYTES)?);
-        }
-        // As in `id_of`, a detected collision attack gives the null id.
-        Ok((hasher.try_finalize()).unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
-    }
-
+impl HistoryRemover {
     /// Returns the large versions in `scope` whose commits are cut off. No purge can list them, but
     /// their chunks stay until they expire.
     ///
@@ -45,15 +28,15 @@ impl Volume {
         index: &VersionIndex,
         scope: &PurgeScope,
     ) -> VolumeResult<Vec<Sha256>> {
-        let (view, gaps) = (self.view(), self.gaps()?);
-        if gaps.points.is_empty() || index.contents().is_empty() {
+        let (view, removals) = (self.store.view(), self.removals()?);
+        if removals.points.is_empty() || index.contents().is_empty() {
             return Ok(Vec::new());
         }
         let search = PurgeSearch::new(self, &view, &[])?;
-        let files = search.files_at(&gaps, &VolumePath::new(&scope.path)?)?;
-        let times = self.commit_times();
+        let files = search.files_at(&removals, &VolumePath::new(&scope.path)?)?;
+        let times = self.store.commit_times();
         let is_selected = |stamp: &Stamp| {
-            gaps.stand_in(stamp.dot()).is_some()
+            removals.stand_in(stamp.dot()).is_some()
                 && scope
                     .before_ms
                     .is_none_or(|ms| times.time_of(*stamp).ms < ms)
@@ -80,7 +63,7 @@ impl Volume {
     /// Makes the deletion for a purge due again, unless [`Self::mark_erased`] has got `receipt`.
     /// Returns whether the deletion is newly due.
     pub fn expect_erasure(&self, note: Oid, receipt: Oid) -> bool {
-        let mut done = lock(&self.gap_state.progress);
+        let mut done = lock(&self.progress);
         !done.erased.contains(&receipt) && done.erased.remove(&note)
     }
 }

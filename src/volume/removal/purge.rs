@@ -12,7 +12,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use self::places::{PlacedBlob, added_by};
-use super::adopt::{GapCommit, knows};
+use super::HistoryRemover;
+use super::adopt::RemovalCommit;
 use super::git_blob;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
@@ -23,23 +24,24 @@ use crate::base::sha256::Sha256Hasher;
 use crate::base::stamp::Dot;
 use crate::model::merge::visible;
 use crate::model::record::change::RecordChange;
-use crate::model::record::commit_graph::{CommitGraph, GraphCache};
-use crate::model::record::gaps::findings::UnlistedVersion;
-use crate::model::record::gaps::{HistoryGaps, PurgeOrder, PurgeScope};
+use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::git_commit;
-use crate::model::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+use crate::model::record::git_commit::GitCommit;
+use crate::model::record::git_tree;
 use crate::model::record::model::{FileKind, Record};
+use crate::model::record::ref_markers::note_replaced;
 use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
+use crate::model::record::removal::findings::UnlistedVersion;
+use crate::model::record::removal::{HistoryRemovals, PurgeOrder, PurgeScope};
 use crate::model::record::state::{RecordState, link_list, read_list};
 use crate::model::record::{RecordResult, RecordStore};
 use crate::storage::chunk::manifest::ManifestHead;
 use crate::storage::chunk::{Sha256, pointer};
-use crate::storage::git::objects::{GappedStore, MemoryStore, ObjectKind, ObjectStore, id_of};
+use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore, id_of};
+use crate::volume::VolumeResult;
 use crate::volume::chain::PreparedCommit;
-use crate::volume::push::import::apply_changes;
-use crate::volume::push::lineage::note_replaced;
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::{Volume, VolumeResult};
+use crate::volume::writer::CommitWriter;
 
 /// What a user asks to purge.
 #[derive(Clone, Debug)]
@@ -193,6 +195,7 @@ fn drop_versions(
         let is_doomed = doomed.contains(&git_blob(src.objs, version.kind, version.blob)?);
         content.extend(is_doomed.then(|| version.stamp.dot()));
     }
+    // The other side of a conflict has no purged content, and keeps the file.
     if !content.is_empty() && content.len() < record.content.len() {
         return Ok(vec![RecordChange::Drop {
             id: record.id,
@@ -209,20 +212,17 @@ fn drop_versions(
     Ok(changes)
 }
 
-impl Volume {
-    /// Lists what a purge would remove.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read.
-    pub fn plan_purge(&self, selection: &PurgeSelection) -> VolumeResult<PurgePlan> {
-        self.flush_all()?;
-        let (view, gaps) = (self.view(), self.gaps()?);
-        let mut plan = self.select_content(&view, &gaps, selection)?;
+impl HistoryRemover {
+    /// Lists what a purge would remove from the view.
+    pub(in crate::volume) fn plan_purge(
+        &self,
+        selection: &PurgeSelection,
+    ) -> VolumeResult<PurgePlan> {
+        let (view, removals) = (self.store.view(), self.removals()?);
+        let mut plan = self.select_content(&view, &removals, selection)?;
+        // The rewrite runs only to count its effects, and its objects are thrown away.
         let scratch = MemoryStore::over(view.stage.clone());
-        let objs = GappedStore {
-            objs: &scratch,
-            gaps: &gaps.objects,
-        };
+        let objs = removals.cut_store(&scratch);
         let purges = [ActivePurge::of(&plan.order)];
         let rewritten =
             self.rewrite_history(&view, &objs, &purges, &Vec::from_iter(view.heads.iter()))?;
@@ -231,58 +231,55 @@ impl Volume {
     }
 
     /// Commits a plan. Returns `false` if the selection has other content by now.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error, without any effect.
-    pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
-        let done = self.run_on_worker(move |worker| {
-            worker.commit(true)?;
-            let volume = worker.volume;
-            let (view, gaps) = (volume.view(), volume.gaps()?);
-            let now = volume.select_content(&view, &gaps, &selection)?;
-            if now.order != plan.order
-                || now.shared_with != plan.shared_with
-                || now.other_paths != plan.other_paths
-            {
-                return Ok(false);
-            }
-            let work = GapCommit {
-                order: Some(now.order),
-                ..GapCommit::default()
-            };
-            worker.commit_gaps(&view, &gaps, work).map(|()| true)
-        })?;
-        self.wait_for_invalidations();
-        done
+    pub(in crate::volume) fn commit_purge(
+        &self,
+        writer: &mut dyn CommitWriter,
+        selection: &PurgeSelection,
+        plan: &PurgePlan,
+    ) -> VolumeResult<bool> {
+        writer.commit(true)?;
+        let (view, removals) = (self.store.view(), self.removals()?);
+        // A purge cannot be undone, so it removes only what the user has confirmed.
+        let now = self.select_content(&view, &removals, selection)?;
+        if now.order != plan.order
+            || now.shared_with != plan.shared_with
+            || now.other_paths != plan.other_paths
+        {
+            return Ok(false);
+        }
+        let work = RemovalCommit {
+            order: Some(now.order),
+            ..RemovalCommit::default()
+        };
+        self.commit_removal(writer, &view, &removals, work)?;
+        Ok(true)
     }
 
     /// Commits that a user has accepted versions which stay after a purge.
-    ///
-    /// # Errors
-    /// Fails on an object store or journal error, without any effect.
-    pub fn commit_acceptance(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
-        self.run_on_worker(move |worker| {
-            worker.commit(true)?;
-            let (view, gaps) = (worker.volume.view(), worker.volume.gaps()?);
-            let work = GapCommit {
-                versions,
-                ..GapCommit::default()
-            };
-            worker.commit_gaps(&view, &gaps, work)
-        })?
+    pub(in crate::volume) fn commit_acceptance(
+        &self,
+        writer: &mut dyn CommitWriter,
+        versions: BTreeSet<UnlistedVersion>,
+    ) -> VolumeResult<()> {
+        writer.commit(true)?;
+        let work = RemovalCommit {
+            versions,
+            ..RemovalCommit::default()
+        };
+        self.commit_removal(writer, &self.store.view(), &*self.removals()?, work)
     }
 
     fn select_content(
         &self,
         view: &View,
-        gaps: &HistoryGaps,
+        removals: &HistoryRemovals,
         selection: &PurgeSelection,
     ) -> VolumeResult<PurgePlan> {
         let (search, objs) = (PurgeSearch::new(self, view, &[])?, &*view.stage);
         let (mut found, mut plan) = (FoundContents::default(), PurgePlan::default());
         let (target, before_ms) = match selection {
             PurgeSelection::Versions(path, before_ms) => {
-                found = search.versions_of(gaps, path)?;
+                found = search.versions_of(removals, path)?;
                 plan.order.scope = Some(PurgeScope {
                     path: path.as_bytes().to_vec(),
                     before_ms: *before_ms,
@@ -304,7 +301,7 @@ impl Volume {
         let mut forms = search.other_forms(&wanted)?;
         wanted.extend(forms.keys());
         let is_whole = matches!(selection, PurgeSelection::Versions(_, None));
-        let (src, mut current) = (self.source(view), HashSet::new());
+        let (src, mut current) = (self.store.source(view), HashSet::new());
         for (record, mut blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
             current.extend(blobs.iter().copied());
             blobs.retain(|id| is_whole || found.0.contains_key(id));
@@ -318,6 +315,8 @@ impl Volume {
                 }
             }
         }
+        // A purge of old versions must not change the folder, so content that is still in use
+        // stays.
         if before_ms.is_some() && !current.is_empty() {
             found.0.retain(|id, _| !current.contains(id));
             forms = search.other_forms(&found.0.keys().copied().collect())?;
@@ -334,6 +333,7 @@ impl Volume {
                 is_current: current.contains(id),
             });
         }
+        // Another form of a version is purged with that version, and is not listed a second time.
         plan.versions
             .retain(|it| it.is_current || !forms.contains_key(&it.blob));
         plan.versions.sort_by_key(|it| it.time_ms);
@@ -375,13 +375,9 @@ impl Volume {
         before_ms: Option<u64>,
     ) -> VolumeResult<()> {
         let (objs, mut spared) = (&*view.stage, FoundContents::default());
-        for content in view
-            .heads
-            .iter()
-            .filter_map(|head| head.content)
-            .filter(|_| before_ms.is_some())
-        {
-            let tree = git_commit::read(objs, &self.exported_in(&view.heads, content)?)?.tree;
+        // With a time, what clones have now stays, even if the folder has another form of it.
+        for content in view.contents().filter(|_| before_ms.is_some()) {
+            let tree = git_commit::read(objs, &self.export.commit_in(&view.heads, content)?)?.tree;
             let mut exported = FoundContents::default();
             add_blobs_at(objs, (tree, 0), target, &mut HashSet::new(), &mut exported)?;
             // The records decide about content that the folder or a head has in the same form. A head
@@ -409,12 +405,10 @@ impl Volume {
         record: &Record,
         blobs: &HashSet<Oid>,
     ) -> RecordResult<Vec<[VolumePath; 2]>> {
-        let (src, mut paths) = (self.source(view), Vec::new());
+        let (src, mut paths) = (self.store.source(view), Vec::new());
         for place in view.state.name_entries(src, record)? {
-            let (dir, ids) = (
-                path_of(src, &view.state, place.parent)?,
-                visible::unified_dir_ids(src, &view.state, place.parent)?,
-            );
+            let dir = path_of(src, &view.state, place.parent)?;
+            let ids = visible::unified_dir_ids(src, &view.state, place.parent)?;
             for entry in visible::entries_for_name(src, &view.state, &ids, &place.name)? {
                 let has_content =
                     entry.merged || blobs.contains(&git_blob(src.objs, entry.kind, entry.blob)?);
@@ -435,24 +429,23 @@ impl Volume {
         purges: &[ActivePurge],
         next: &mut PreparedCommit,
     ) -> VolumeResult<()> {
-        let src = self.source_of(stage);
+        let src = self.store.source_of(stage);
         let is_purged = |id: &Oid| purges.iter().any(|it| it.blobs.contains(id));
         let mut changes = Vec::new();
         for (record, blobs) in records_with(src, &view.state, &is_purged)? {
             let mut doomed = HashSet::new();
-            for (purge, id) in purges
-                .iter()
-                .flat_map(|it| it.blobs.intersection(&blobs).map(move |id| (it, *id)))
-            {
-                let stays = purge.spared_files.contains(&(record.id, id))
-                    || has_content(src, &purge.informed, record.id, id)?;
-                doomed.extend((!stays).then_some(id));
+            for purge in purges {
+                for &id in purge.blobs.intersection(&blobs) {
+                    let stays = purge.spared_files.contains(&(record.id, id))
+                        || has_content(src, &purge.informed, record.id, id)?;
+                    doomed.extend((!stays).then_some(id));
+                }
             }
             if !doomed.is_empty() {
                 changes.extend(drop_versions(src, &view.state, &record, &doomed)?);
             }
         }
-        apply_changes(self, view, stage, &changes, next)
+        self.store.apply(view, stage, &changes, next)
     }
 
     /// Rewrites the branches and tags, and the default branch as `lineage` has it.
@@ -463,15 +456,17 @@ impl Volume {
         purges: &[ActivePurge],
         lineage: &[&HeadInfo],
     ) -> VolumeResult<RewrittenHistory> {
+        // Refs to which the same purges apply share a filter, so common history is rewritten once.
         let mut filters: HashMap<Vec<usize>, HistoryFilter<'_>> = HashMap::new();
         // A purge applies to what the commit `dot` brought, unless an informed head has that commit.
         let mut rewrite = |id: Oid, dot: Dot| {
-            let applies = |at: &usize| !purges[*at].informed.iter().any(|head| knows(head, dot));
+            let applies = |at: &usize| !purges[*at].informed.iter().any(|head| head.has_seen(dot));
             match filters.entry((0..purges.len()).filter(applies).collect()) {
                 Entry::Vacant(slot) if slot.key().is_empty() => Ok(Some(id)),
                 Entry::Vacant(slot) => {
                     let all: Vec<_> = slot.key().iter().map(|at| &purges[*at]).collect();
                     let blobs = all.iter().flat_map(|it| &it.blobs).copied().collect();
+                    // A place is spared only if every purge that lists the blob spares it.
                     let is_spared = |place: &&PlacedBlob| {
                         let mut listing = all.iter().filter(|it| it.blobs.contains(&place.1));
                         listing.all(|it| it.spared.contains(*place))
@@ -483,13 +478,13 @@ impl Volume {
                 Entry::Occupied(slot) => slot.into_mut().rewrite(id),
             }
         };
-        let (table, mut out) = (self.ref_table(view)?, RewrittenHistory::default());
+        let (table, mut out) = (self.store.ref_table(view)?, RewrittenHistory::default());
         let (mut tips, mut is_changed, mut updates) = (Vec::new(), false, BTreeMap::new());
-        for (head, content) in lineage
-            .iter()
-            .filter_map(|head| Some((head, head.content?)))
-        {
-            let old = self.exported_in(&view.heads, content)?;
+        for head in lineage {
+            let Some(content) = head.content else {
+                continue;
+            };
+            let old = self.export.commit_in(&view.heads, content)?;
             let new = rewrite(old, head.stamp.dot())?;
             is_changed |= new != Some(old);
             tips.extend(new);
@@ -500,12 +495,11 @@ impl Volume {
         }
         out.commits = filters.values().map(|it| it.rewritten_commits).sum();
         out.ref_names = updates.keys().cloned().collect();
-        let graph = CommitGraph {
-            objs,
-            cache: &GraphCache::default(),
-        };
+        let cache = GraphCache::default();
+        let graph = cache.over(objs);
         out.ref_changes = table.plan_updates(graph, updates)?;
         if is_changed {
+            // These markers make other nodes and clones treat the rewrite as a forced push.
             let pushed = join_tips(objs, graph.independent(&tips)?)?;
             let replaced = note_replaced(graph, &table.stored, view.commit, pushed)?;
             let markers = [
@@ -525,28 +519,14 @@ impl Volume {
 /// Returns one commit that contains all `tips`, with the files of the latest. The commit of the
 /// purge follows, and has the merged files.
 fn join_tips(objs: &dyn ObjectStore, tips: Vec<Oid>) -> RecordResult<Oid> {
+    if let [only] = tips[..] {
+        return Ok(only);
+    }
     let commits = tips.iter().map(|id| git_commit::read(objs, id));
     let commits = commits.collect::<RecordResult<Vec<_>>>()?;
-    match (
-        tips.as_slice(),
-        commits.iter().max_by_key(|it| it.seconds()),
-    ) {
-        ([only], _) => Ok(*only),
-        (_, latest) => {
-            let author = identity(NAME, EMAIL, latest.map_or(0, GitCommit::seconds));
-            let tree = latest.map_or_else(
-                || crate::model::record::git_tree::put(objs, Vec::new()),
-                |it| Ok(it.tree),
-            )?;
-            let merge = GitCommit {
-                tree,
-                parents: tips,
-                committer: author.clone(),
-                author,
-                extra: Vec::new(),
-                message: b"Merge\n".to_vec(),
-            };
-            merge.put(objs)
-        }
-    }
+    let (tree, seconds) = match commits.iter().max_by_key(|it| it.seconds()) {
+        Some(latest) => (latest.tree, latest.seconds()),
+        None => (git_tree::put(objs, Vec::new())?, 0),
+    };
+    GitCommit::by_cellfs(tree, tips, seconds, b"Merge\n").put(objs)
 }

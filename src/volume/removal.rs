@@ -1,8 +1,8 @@
-//! Removes history from a volume: cuts off old commits, and purges content.
+//! The removals of a volume's history: cuts of old commits, and purges of content.
 //!
-//! A cut or purge has two stages. A commit first records the gap, and replicates like any other.
-//! Each node then prunes its own repository. This file tracks which gaps the view has, and which
-//! of them the node has applied. `docs/dev/removal.md` has the design.
+//! A removal has two stages. A commit first records the removal as a note, and replicates like any
+//! other. Each node then prunes its own repository. This file tracks which removals the view has,
+//! and which of them the node has applied. `docs/dev/removal.md` has the design.
 //!
 //! Lock order: `current`, then the inode table. No lock is taken under `progress`. Threads: any.
 
@@ -26,29 +26,31 @@ use std::sync::{Arc, Mutex};
 pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
 pub use self::local_history::LocalHistoryPlan;
 pub use self::mirrored::MirrorPosition;
+pub(super) use self::prune::{RunningPrune, UsedContent};
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
-pub use self::receive::ReceivedGaps;
+pub use self::receive::ReceivedRemovals;
+use super::VolumeResult;
 use super::error::VolumeError;
+use super::export::HistoryExport;
+use super::store::VolumeStore;
 use super::view::View;
-use super::{Volume, VolumeResult};
 use crate::base::durable;
-use crate::base::id::{BranchId, Oid};
+use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::RecordResult;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::model::FileKind;
+use crate::model::record::removal::HistoryRemovals;
+use crate::model::record::removal::PurgeOrder;
 use crate::storage::chunk::{Sha256, manifest, pointer};
 use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use crate::storage::git::repo::BareRepo;
 
 /// The notes that this node has pruned for.
-pub(super) const PRUNED_FILE: &str = "pruned";
+const PRUNED_FILE: &str = "pruned";
 /// The purges whose large files this node has deleted.
 const ERASED_FILE: &str = "erased";
 /// Earlier heads of this node that a cut has disconnected from the view.
 const FORMER_HEADS_FILE: &str = "former-heads";
-/// The directories of the head refs. After a purge the heads reach missing blobs, so git must not
-/// see them.
-pub(super) const HEAD_REF_DIRS: [&str; 2] = ["refs/cellfs/heads", "cellfs-heads"];
 
 /// How far a node has got with a purge.
 #[derive(
@@ -71,29 +73,26 @@ struct RemovalProgress {
     rewritten: HashSet<Oid>,
 }
 
-/// What a volume knows of its gaps.
-#[derive(Debug)]
-pub(super) struct GapState {
-    /// The gaps of the view, with the id of the blob of refs that names them.
-    current: Mutex<(Option<Oid>, Arc<HistoryGaps>)>,
+/// Cuts and purges the history of one volume.
+pub struct HistoryRemover {
+    store: Arc<VolumeStore>,
+    repo: Arc<BareRepo>,
+    export: Arc<HistoryExport>,
+    /// Called when the view has got a cut or a purge.
+    on_change: Box<dyn Fn() + Send + Sync>,
+    /// The removals of the view, with the id of the blob of refs that names them.
+    current: Mutex<(Option<Oid>, Arc<HistoryRemovals>)>,
     progress: Mutex<RemovalProgress>,
 }
 
-impl GapState {
-    pub(super) fn load(dir: &Path) -> Self {
-        Self {
-            current: Mutex::default(),
-            progress: Mutex::new(RemovalProgress {
-                pruned: read_ids(&dir.join(PRUNED_FILE)),
-                erased: read_ids(&dir.join(ERASED_FILE)),
-                rewritten: HashSet::new(),
-            }),
-        }
+impl std::fmt::Debug for HistoryRemover {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HistoryRemover").finish_non_exhaustive()
     }
 }
 
 /// Reads a file of ids. Losing such a file only repeats work or keeps content.
-pub(super) fn read_ids(path: &Path) -> BTreeSet<Oid> {
+fn read_ids(path: &Path) -> BTreeSet<Oid> {
     let text = std::fs::read(path).unwrap_or_default();
     let lines = text.split(|byte| *byte == b'\n');
     lines.filter_map(|hex| Oid::from_hex(hex).ok()).collect()
@@ -102,6 +101,18 @@ pub(super) fn read_ids(path: &Path) -> BTreeSet<Oid> {
 fn write_ids(path: &Path, ids: &BTreeSet<Oid>) -> io::Result<()> {
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
     durable::replace(path, text.as_bytes(), 0o600)
+}
+
+/// Returns the blobs of the purges whose notes are not among the `pruned` ones.
+fn withheld_blobs(removals: &HistoryRemovals, pruned: &BTreeSet<Oid>) -> HashSet<Oid> {
+    let pending = (removals.purges.iter()).filter(|it| !pruned.contains(&it.0.to));
+    let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
+    &blobs - &removals.spared_blobs()
+}
+
+/// Like [`HistoryRemover::withheld_blobs`], for the directory of a volume that is not open.
+pub(super) fn read_withheld_blobs(dir: &Path, removals: &HistoryRemovals) -> HashSet<Oid> {
+    withheld_blobs(removals, &read_ids(&dir.join(PRUNED_FILE)))
 }
 
 /// Returns the blob that git trees have for a version: the content, or a large file's pointer.
@@ -115,21 +126,38 @@ pub(super) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> Rec
     Ok(blob)
 }
 
-impl Volume {
+impl HistoryRemover {
+    pub(super) fn load(
+        store: Arc<VolumeStore>,
+        export: Arc<HistoryExport>,
+        on_change: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        Self {
+            progress: Mutex::new(RemovalProgress {
+                pruned: read_ids(&store.dir.join(PRUNED_FILE)),
+                erased: read_ids(&store.dir.join(ERASED_FILE)),
+                rewritten: HashSet::new(),
+            }),
+            current: Mutex::default(),
+            repo: store.repo.clone(),
+            store,
+            export,
+            on_change,
+        }
+    }
+
     /// Returns the cuts and purges of the view.
-    ///
-    /// # Errors
-    /// Fails if a note cannot be read.
-    pub fn gaps(&self) -> VolumeResult<Arc<HistoryGaps>> {
-        let mut current = lock(&self.gap_state.current);
-        let view = self.view();
+    pub(super) fn removals(&self) -> VolumeResult<Arc<HistoryRemovals>> {
+        // The view is read under the lock, so that a slow thread cannot declare older removals.
+        let mut current = lock(&self.current);
+        let view = self.store.view();
         if current.0 != Some(view.state.refs) {
-            let gaps = Arc::new(HistoryGaps::read(&*view.stage, [view.state.refs])?);
-            self.repo.declare_gaps(gaps.objects.clone());
-            if !gaps.removals().eq(current.1.removals()) {
-                self.listener.gaps_changed();
+            let removals = Arc::new(HistoryRemovals::read(&*view.stage, [view.state.refs])?);
+            self.repo.declare_removed(removals.objects.clone());
+            if !removals.notes().eq(current.1.notes()) {
+                (self.on_change)();
             }
-            *current = (Some(view.state.refs), gaps);
+            *current = (Some(view.state.refs), removals);
         }
         Ok(current.1.clone())
     }
@@ -139,11 +167,11 @@ impl Volume {
     /// # Errors
     /// Fails if a note cannot be read.
     pub fn purge_progress(&self) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-        let (gaps, mut all) = (self.gaps()?, Vec::new());
-        let leftovers = self.purged_leftovers(&gaps)?;
+        let (removals, mut all) = (self.removals()?, Vec::new());
+        let leftovers = self.purged_leftovers(&removals)?;
         let unfinished = self.local_history().unfinished_purges;
-        let done = lock(&self.gap_state.progress);
-        for (note, order) in &gaps.purges {
+        let done = lock(&self.progress);
+        for (note, order) in &removals.purges {
             let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
                 || unfinished.contains(&note.to);
             let progress = match done.pruned.contains(&note.to) {
@@ -163,9 +191,12 @@ impl Volume {
     /// Returns whether the volume may serve clients: no purge waits for its prune.
     #[must_use]
     pub fn has_applied_purges(&self) -> bool {
-        self.gaps().is_ok_and(|gaps| {
-            let done = lock(&self.gap_state.progress);
-            gaps.purges.iter().all(|it| done.pruned.contains(&it.0.to))
+        self.removals().is_ok_and(|removals| {
+            let done = lock(&self.progress);
+            removals
+                .purges
+                .iter()
+                .all(|it| done.pruned.contains(&it.0.to))
         })
     }
 
@@ -174,21 +205,20 @@ impl Volume {
     /// # Errors
     /// Fails if the repository cannot be read.
     pub fn large_files_to_erase(&self) -> VolumeResult<Vec<(Oid, Vec<Sha256>)>> {
-        let gaps = self.gaps()?;
-        let done = lock(&self.gap_state.progress);
-        let is_due = |note: &Oid| done.pruned.contains(note) && !done.erased.contains(note);
-        let due = gaps
-            .purges
-            .iter()
-            .filter(|it| is_due(&it.0.to) && !it.1.large.is_empty());
-        let list = due.map(|(note, order)| {
-            let gone = order
-                .large
-                .iter()
-                .filter(|it| !done.rewritten.contains(&Oid::from(it.1)));
-            (note.to, gone.map(|it| Sha256(it.0)).collect())
-        });
-        Ok(list.collect())
+        let removals = self.removals()?;
+        let done = lock(&self.progress);
+        let mut due = Vec::new();
+        for (note, PurgeOrder { large, .. }) in &removals.purges {
+            // Until the prune, the pointers in old commits count as uses of the chunks.
+            if done.pruned.contains(&note.to)
+                && !done.erased.contains(&note.to)
+                && !large.is_empty()
+            {
+                let gone = (large.iter()).filter(|it| !done.rewritten.contains(&Oid::from(it.1)));
+                due.push((note.to, gone.map(|it| Sha256(it.0)).collect()));
+            }
+        }
+        Ok(due)
     }
 
     /// Records that the large files of a purge are deleted.
@@ -196,20 +226,21 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error.
     pub fn mark_erased(&self, note: Oid) -> VolumeResult<()> {
-        let mut erased = lock(&self.gap_state.progress).erased.clone();
+        // A copy, so that no reader waits for the sync, and memory never runs ahead of the disk.
+        let mut erased = lock(&self.progress).erased.clone();
         erased.insert(note);
-        write_ids(&self.dir.join(ERASED_FILE), &erased)?;
-        lock(&self.gap_state.progress).erased = erased;
+        write_ids(&self.store.dir.join(ERASED_FILE), &erased)?;
+        lock(&self.progress).erased = erased;
         Ok(())
     }
 
     /// Returns the purged blobs that the repository has for no known reason.
-    fn purged_leftovers(&self, gaps: &HistoryGaps) -> VolumeResult<HashSet<Oid>> {
+    fn purged_leftovers(&self, removals: &HistoryRemovals) -> VolumeResult<HashSet<Oid>> {
         let mut stored = HashSet::new();
-        for id in &gaps.objects.blobs {
+        for id in &removals.objects.blobs {
             stored.extend(self.repo.has(id)?.then_some(*id));
         }
-        let done = lock(&self.gap_state.progress);
+        let done = lock(&self.progress);
         stored.retain(|id| !done.rewritten.contains(id));
         Ok(stored)
     }
@@ -219,14 +250,8 @@ impl Volume {
     /// # Errors
     /// Fails if a note cannot be read.
     pub fn withheld_blobs(&self) -> VolumeResult<HashSet<Oid>> {
-        let gaps = self.gaps()?;
-        let done = lock(&self.gap_state.progress);
-        let pending = gaps
-            .purges
-            .iter()
-            .filter(|it| !done.pruned.contains(&it.0.to));
-        let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
-        Ok(&blobs - &gaps.spared_blobs())
+        let removals = self.removals()?;
+        Ok(withheld_blobs(&removals, &lock(&self.progress).pruned))
     }
 
     /// Fails if a version was purged, unless someone has written the same content since.
@@ -234,12 +259,13 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::Purged`], or on a store error.
     pub fn check_not_purged(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
-        let gaps = self.gaps()?;
-        if gaps.purges.is_empty() {
+        let removals = self.removals()?;
+        if removals.purges.is_empty() {
             return Ok(());
         }
         let id = git_blob(&*self.repo, kind, blob)?;
-        if gaps.objects.blobs.contains(&id)
+        if removals.objects.blobs.contains(&id)
+            // A purged blob that outlasts the prune was written again, or stays for another path.
             && (!self.repo.has(&id)? || self.withheld_blobs()?.contains(&id))
         {
             return Err(VolumeError::Purged);
@@ -252,24 +278,20 @@ impl Volume {
     /// # Errors
     /// See [`Self::check_not_purged`].
     pub fn check_large_not_purged(&self, sha256: &Sha256) -> VolumeResult<()> {
-        let gaps = self.gaps()?;
-        let mut blobs = gaps.by_sha256.get(&sha256.0).into_iter().flatten();
+        let removals = self.removals()?;
+        let mut blobs = removals.by_sha256.get(&sha256.0).into_iter().flatten();
         blobs.try_for_each(|id| self.check_not_purged(FileKind::File, *id))
     }
 
-    /// Returns the ref that mirrors the head of a branch.
-    pub(super) fn head_ref_name(&self, view: &View, branch: BranchId) -> String {
-        let is_purged = lock(&self.gap_state.current)
-            .1
-            .purges
-            .iter()
-            .any(|it| view.contains(&[it.0.stamp.dot()]));
-        format!("{}/{branch}", HEAD_REF_DIRS[usize::from(is_purged)])
+    /// Returns whether `view` has one of the purges that [`Self::removals`] returned last.
+    pub(super) fn has_purge_in(&self, view: &View) -> bool {
+        let known = lock(&self.current).1.clone();
+        (known.purges.iter()).any(|it| view.contains(&[it.0.stamp.dot()]))
     }
 
     /// Returns earlier heads whose history is still stored, but no longer reachable from the view.
     pub(super) fn former_heads(&self) -> BTreeSet<Oid> {
-        let mut heads = read_ids(&self.dir.join(FORMER_HEADS_FILE));
+        let mut heads = read_ids(&self.store.dir.join(FORMER_HEADS_FILE));
         heads.retain(|id| self.repo.has(id).unwrap_or(false));
         heads
     }
@@ -277,6 +299,6 @@ impl Volume {
     fn add_former_heads(&self, view: &View) -> VolumeResult<()> {
         let mut heads = self.former_heads();
         heads.extend(view.heads.iter().map(|head| head.id));
-        Ok(write_ids(&self.dir.join(FORMER_HEADS_FILE), &heads)?)
+        Ok(write_ids(&self.store.dir.join(FORMER_HEADS_FILE), &heads)?)
     }
 }

@@ -1,0 +1,280 @@
+//! Commits a cut or a purge, and extends earlier ones to commits that their authors did not have.
+//!
+//! Invariant: a node that may write never shows a view in which a head predates a purge, or builds
+//! on a commit before the cut. The node merges such heads and applies the removals in one commit.
+//! Runs on the volume's thread.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::HistoryRemover;
+use super::kept::KeptHistory;
+use super::purge::ActivePurge;
+use crate::base::id::{BranchId, Oid};
+use crate::base::ref_name;
+use crate::model::record::RecordResult;
+use crate::model::record::change::RecordChange;
+use crate::model::record::commit;
+use crate::model::record::commit::{has_seen, keep_tree};
+use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
+use crate::model::record::refs;
+use crate::model::record::refs::RefValue;
+use crate::model::record::removal::findings::UnlistedVersion;
+use crate::model::record::removal::{
+    CutPoint, HistoryCut, HistoryRemovals, PurgeOrder, put_note, stand_in,
+};
+use crate::storage::git::objects::{CutStore, MemoryStore, ObjectStore, RedactedStore};
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::writer::CommitWriter;
+use crate::volume::{VolumeResult, derive};
+
+/// What one commit adds to the removals.
+#[derive(Debug, Default)]
+pub(super) struct RemovalCommit {
+    /// A note that replaces all notes of cuts.
+    pub(super) cut: Option<KeptHistory>,
+    /// A purge that a user makes.
+    pub(super) order: Option<PurgeOrder>,
+    /// Findings besides those about the heads that have not seen a purge.
+    pub(super) versions: BTreeSet<UnlistedVersion>,
+    /// The heads that build on commits before the cut.
+    pub(super) late: Vec<Oid>,
+}
+
+/// Stores a note, and returns the change that adds the note to the values of the ref `name`.
+pub(super) fn add_note(
+    objs: &dyn ObjectStore,
+    name: &str,
+    value: &impl serde::Serialize,
+    time_ms: u64,
+) -> RecordResult<RecordChange> {
+    Ok(RecordChange::Ref {
+        name: name.to_owned(),
+        base: Vec::new(),
+        to: Some(put_note(objs, value, BTreeSet::new(), None, time_ms)?),
+    })
+}
+
+/// Returns the heads with an unexamined commit whose parent is before the cut.
+pub(super) fn late_heads<'a>(
+    objs: &dyn ObjectStore,
+    heads: impl Iterator<Item = &'a HeadInfo>,
+    points: &[CutPoint],
+    examined: &[(BranchId, u64)],
+) -> RecordResult<Vec<Oid>> {
+    let mut late = Vec::new();
+    for head in heads.filter(|head| !has_seen(examined, head.stamp.dot())) {
+        let (mut stack, mut visited) = (vec![head.id], BTreeSet::new());
+        while let Some(id) = stack.pop() {
+            let record = commit::decode(objs, &id)?;
+            let dot = record.head.stamp.dot();
+            let is_new = !has_seen(examined, dot);
+            // A new commit that lacks parents reaches behind the cut, whatever its own dot is.
+            if stand_in(points, dot).is_some() || is_new && record.lacks_parents() {
+                late.push(head.id);
+                break;
+            }
+            if is_new {
+                stack.extend(record.frontier.into_iter().filter(|id| visited.insert(*id)));
+            }
+        }
+    }
+    Ok(late)
+}
+
+/// Returns the late heads among those that lack the note of a cut.
+pub(super) fn heads_to_adopt(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    removals: &HistoryRemovals,
+) -> RecordResult<Vec<Oid>> {
+    let behind = heads.iter().filter(|it| lacks_cut(it, removals));
+    late_heads(objs, behind, &removals.points, &removals.examined())
+}
+
+/// Returns whether a head has an unexamined push. Pushed commits can reach old history, and with
+/// it edges that only replaced notes list.
+pub(super) fn has_unexamined_push(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    examined: &[(BranchId, u64)],
+) -> RecordResult<bool> {
+    for head in heads {
+        let all = refs::get(objs, &head.state.refs)?.0.into_iter();
+        let pushed = all.filter(|(name, _)| name == PUSHED || !ref_name::is_internal(name));
+        let mut values = pushed.flat_map(|it| it.1);
+        if values.any(|it| !has_seen(examined, it.stamp.dot())) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Like [`has_unexamined_push`], for the heads that lack the note of a cut.
+fn push_crosses_cut(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    removals: &HistoryRemovals,
+) -> RecordResult<bool> {
+    let mut behind = heads.to_vec();
+    behind.retain(|head| lacks_cut(head, removals));
+    has_unexamined_push(objs, &behind, &removals.examined())
+}
+
+fn lacks_cut(head: &HeadInfo, removals: &HistoryRemovals) -> bool {
+    let mut notes = removals.cuts.iter().filter(|it| !it.1.points.is_empty());
+    notes.any(|it| !head.has_seen(it.0.stamp.dot()))
+}
+
+impl HistoryRemover {
+    /// Admits heads with a commit, if the removals of some heads do not account for the others.
+    /// Returns whether the heads are admitted.
+    pub(in crate::volume) fn admit_heads(
+        &self,
+        writer: &mut dyn CommitWriter,
+        ids: &[Oid],
+    ) -> VolumeResult<bool> {
+        let base = self.store.view();
+        let arrived = derive::read_heads(self.store.source(&base), ids)?;
+        // Equal refs mean equal notes. Almost every merge ends here.
+        if (arrived.iter()).all(|head| head.state.refs == base.state.refs) {
+            return Ok(false);
+        }
+        let merge_into = |view: &View| derive::frontier_of([&view.heads[..], &arrived].concat());
+        let heads = merge_into(&base);
+        let removals =
+            HistoryRemovals::read(&*base.stage, heads.iter().map(|head| head.state.refs))?;
+        // After the merge no head leads to these commits, but this node may still have to keep
+        // them.
+        if (base.heads.iter()).any(|head| removals.stand_in(head.stamp.dot()).is_some()) {
+            self.add_former_heads(&base)?;
+        }
+        let find_late = |heads: &[HeadInfo]| heads_to_adopt(&*base.stage, heads, &removals);
+        let is_informed = |head: &HeadInfo| {
+            removals
+                .purges
+                .iter()
+                .all(|it| head.has_seen(it.0.stamp.dot()))
+        };
+        // Files that are still open count as commits without the purge.
+        let brings_purge = !base.heads.iter().all(is_informed) && writer.has_uncommitted_writes();
+        // A read-only member merges plainly. A writing member makes the commit.
+        if !writer.may_commit() {
+            return Ok(false);
+        }
+        let endangered = self.find_endangered_versions(&base, &removals)?;
+        if !brings_purge
+            && endangered.is_empty()
+            && heads.iter().all(is_informed)
+            && find_late(&heads)?.is_empty()
+            && !push_crosses_cut(&*base.stage, &heads, &removals)?
+        {
+            return Ok(false);
+        }
+        // The commit of the removal must cover the open files too. That changes the heads.
+        writer.commit(true)?;
+        let base = self.store.view();
+        let heads = merge_into(&base);
+        let late = find_late(&heads)?;
+        let needs_note = !late.is_empty() || push_crosses_cut(&*base.stage, &heads, &removals)?;
+        // This node may have erased content that the late heads still have.
+        let objects = Arc::new(RedactedStore(self.repo.clone()));
+        let view = derive::derive_view(objects, &self.store.cache, heads)?;
+        let removals = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
+        let mut work = RemovalCommit {
+            order: None,
+            versions: endangered,
+            cut: None,
+            late,
+        };
+        // The points stay, but the new note must account for the commits that the old one did not
+        // see.
+        if needs_note {
+            let cut = HistoryCut {
+                points: removals.points.clone(),
+                snapshots: removals.snapshots().into_iter().cloned().collect(),
+                ref_patterns: (removals.cuts.iter().find(|it| !it.1.points.is_empty()))
+                    .map(|it| it.1.ref_patterns.clone())
+                    .unwrap_or_default(),
+                ..HistoryCut::default()
+            };
+            work.cut = Some(self.find_kept_history(&view, &removals, cut)?);
+        }
+        self.commit_removal(writer, &view, &removals, work)?;
+        Ok(true)
+    }
+
+    /// Commits `work` on `view`, and applies every purge that some head has not seen.
+    pub(super) fn commit_removal(
+        &self,
+        writer: &mut dyn CommitWriter,
+        view: &View,
+        removals: &HistoryRemovals,
+        work: RemovalCommit,
+    ) -> VolumeResult<()> {
+        let stage = MemoryStore::over(view.stage.clone());
+        let table = self.store.ref_table(view)?;
+        let mut next = writer.next_commit(view);
+        let (mut markers, time_ms) = (Vec::new(), next.stamp.hlc.wall_ms());
+        let mut removed_objects = removals.objects.clone();
+        if let Some(kept) = &work.cut {
+            let tree = keep_tree(&stage, kept.blobs.clone(), kept.trees.clone())?;
+            let tree = Some(tree).filter(|_| !kept.blobs.is_empty());
+            let note = put_note(&stage, &kept.cut, kept.anchors(), tree, time_ms)?;
+            markers.push(table.stored.replace_all(CUT, Some(note)));
+            removed_objects = Arc::new(kept.removed_objects(removals));
+        }
+        let mut effects = self.examine_late_heads(view, removals)?;
+        let (mut order, mut findings) = (effects.extension, effects.findings);
+        if let Some(mut own) = work.order {
+            effects.purges.push(ActivePurge::of(&own));
+            // A commit gives a ref one value, so the user's purge takes the extension in.
+            own.blobs.append(&mut order.blobs);
+            own.large.append(&mut order.large);
+            findings.extends.clear();
+            order = own;
+        }
+        findings.versions.extend(work.versions);
+        findings.node.clone_from(&self.store.author.name);
+        if !order.blobs.is_empty() {
+            markers.push(add_note(&stage, PURGES, &order, time_ms)?);
+        }
+        // Even empty findings tell this purge from one of release 0.1.0.
+        if !order.blobs.is_empty() || !findings.versions.is_empty() {
+            markers.push(add_note(&stage, PURGE_FINDINGS, &findings, time_ms)?);
+        }
+        // git refuses to pull a commit whose parent is cut off, so the folder commits of late heads
+        // stay out of the branch. Pushed commits are people's own, and stay in.
+        let mut lineage: Vec<&HeadInfo> = view.heads.iter().collect();
+        lineage.retain(|head| !work.late.contains(&head.id));
+        let is_known = |push: &RefValue| lineage.iter().any(|it| it.has_seen(push.stamp.dot()));
+        if lineage.is_empty() || !table.stored.values(PUSHED).iter().all(is_known) {
+            lineage = view.heads.iter().collect();
+        }
+        let mut parents: Vec<Oid> = lineage.iter().filter_map(|head| head.content).collect();
+        let purges = effects.purges;
+        if !purges.is_empty() {
+            self.remove_purged_versions(view, &stage, &purges, &mut next)?;
+            let objs = CutStore {
+                objs: &stage,
+                removed: &removed_objects,
+            };
+            let rewritten = self.rewrite_history(view, &objs, &purges, &lineage)?;
+            // Like a forced push, the rewritten history replaces the former parents.
+            parents = rewritten.pushed.map_or(parents, |pushed| vec![pushed]);
+            markers.extend(rewritten.ref_changes);
+        }
+        if view.commit.is_some() && (!purges.is_empty() || lineage.len() < view.heads.len()) {
+            let message = match purges.is_empty() {
+                true => "merge changes from before the retention period",
+                false => "purge content",
+            };
+            self.store
+                .merge_content(&stage, &mut next, parents, message)?;
+        }
+        self.store
+            .apply_to_state(view, &stage, &markers, &mut next)?;
+        writer.install(view, &stage, next)?;
+        self.removals().map(drop)
+    }
+}

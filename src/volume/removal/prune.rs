@@ -1,0 +1,269 @@
+//! Removes from this node's disk what the view's cuts and purges allow to go.
+//!
+//! The first phase marks and packs the history while the node keeps working. The second phase runs
+//! on the worker while no lease exists, so that the view and the inode table name every needed
+//! object. It marks what is new, and deletes the rest.
+//!
+//! `src/volume/pruning.rs` runs the phases. Threads: any that may block, and the worker.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::HistoryRemover;
+use super::kept::contents_of;
+use super::live::{LiveObjects, PurgedBlobs};
+use super::local_history::LocalHistoryPlan;
+use super::{PRUNED_FILE, write_ids};
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::model::record::local_history::LocalHistory;
+use crate::model::record::model::FileKind;
+use crate::model::record::removal::HistoryRemovals;
+use crate::model::record::state::{MULTI_VERSION, read_list};
+use crate::storage::git::objects::ObjectStore;
+use crate::storage::git::prune::KeptPacks;
+use crate::storage::git::repo::PrunePermit;
+use crate::volume::VolumeResult;
+use crate::volume::error::VolumeError;
+use crate::volume::view::View;
+
+/// New fetches and pushes wait this long for the running ones, before the prune steps back.
+const LEASE_WAIT: Duration = Duration::from_secs(1);
+/// The pause between two such waits, and their number.
+const LEASE_PAUSE: Duration = Duration::from_secs(3);
+const LEASE_ATTEMPTS: u32 = 15;
+
+/// Content that the inode table names, and whether the content is needed even if it was purged.
+pub(in crate::volume) type UsedContent = ((FileKind, Oid), bool);
+
+/// A prune between its first marks and its end.
+pub(in crate::volume) struct RunningPrune {
+    remover: Arc<HistoryRemover>,
+    pub(in crate::volume) removals: Arc<HistoryRemovals>,
+    live: LiveObjects,
+    packs: KeptPacks,
+    local: LocalHistory,
+    /// The purged blobs that the history or the view has again.
+    rewritten: HashSet<Oid>,
+}
+
+impl HistoryRemover {
+    /// Returns whether the repository has objects that a cut or purge removes.
+    pub(in crate::volume) fn needs_prune(
+        &self,
+        used: impl FnOnce() -> Vec<UsedContent>,
+    ) -> VolumeResult<bool> {
+        let removals = self.removals()?;
+        let is_new = {
+            let done = lock(&self.progress);
+            removals.notes().any(|note| !done.pruned.contains(&note.to))
+        };
+        if is_new {
+            return Ok(true);
+        }
+        let mut leftovers = self.purged_leftovers(&removals)?;
+        if !leftovers.is_empty() {
+            // An open file keeps its content through a prune, so a prune would change nothing.
+            for ((_, blob), _) in used().iter().filter(|it| it.1) {
+                leftovers.remove(blob);
+            }
+        }
+        if !leftovers.is_empty() {
+            // Usually someone has written the content again, and a repack would remove nothing.
+            let view = self.store.view();
+            let mut live = LiveObjects::new(self.repo.clone(), removals.objects.clone());
+            self.mark_visible(&view, &mut live)?;
+            self.mark_view(&view, &mut live)?;
+            let mut done = lock(&self.progress);
+            done.rewritten
+                .extend(leftovers.extract_if(|id| live.contains(id)));
+        }
+        Ok(!leftovers.is_empty())
+    }
+
+    /// Returns whether `view` has exactly `removals`, and no head still waits for a purge.
+    pub(in crate::volume) fn may_prune(
+        &self,
+        view: &View,
+        removals: &HistoryRemovals,
+    ) -> VolumeResult<bool> {
+        let is_applied = |dot| view.heads.iter().all(|head| head.has_seen(dot));
+        Ok(self.removals()?.notes().eq(removals.notes())
+            && (removals.purges.iter()).all(|it| is_applied(it.0.stamp.dot())))
+    }
+
+    /// Marks the history of `view`, the manifests `large`, and the commits that `spared` keeps.
+    pub(in crate::volume) fn begin_prune(
+        self: &Arc<Self>,
+        view: &View,
+        removals: Arc<HistoryRemovals>,
+        large: &[Oid],
+        spared: &LocalHistoryPlan,
+    ) -> VolumeResult<RunningPrune> {
+        let mut live = LiveObjects::new(self.repo.clone(), removals.objects.clone());
+        // After a crash, only the file can lead to commits that the prune has disconnected.
+        let mut local = LocalHistory {
+            unfinished_purges: self.local_history().unfinished_purges,
+            awaits_prune: true,
+            ..spared.history.clone()
+        };
+        if !(local.is_empty() && self.local_history().is_empty()) {
+            local.save(self.repo.path())?;
+        }
+        self.mark_history(view, large, &mut live)?;
+        // At this point the marks tell the replicated history from what only this node has.
+        local.unfinished_purges = self.find_unfinished_purges(&removals, spared, &live)?;
+        local.awaits_prune = false;
+        self.mark_local_history(spared, &mut live)?;
+        Ok(RunningPrune {
+            remover: self.clone(),
+            removals,
+            live,
+            packs: KeptPacks::default(),
+            local,
+            rewritten: HashSet::new(),
+        })
+    }
+
+    /// Marks what git clients see. Returns the commits that they see of the heads.
+    fn mark_visible(&self, view: &View, live: &mut LiveObjects) -> VolumeResult<Vec<Oid>> {
+        let tips = self.export.head_commits(view)?;
+        let table = self.store.ref_table(view)?;
+        let refs = table.visible.values().map(|entry| entry.to);
+        // The export was rewritten without purged content, so what it has now was written again.
+        let shown = tips.iter().copied().chain(refs);
+        let roots = shown.chain(self.removals()?.spared_blobs());
+        live.add(&*self.repo, roots, PurgedBlobs::Keep)?;
+        Ok(tips)
+    }
+
+    fn mark_history(
+        &self,
+        view: &View,
+        large: &[Oid],
+        live: &mut LiveObjects,
+    ) -> VolumeResult<Vec<Oid>> {
+        let (repo, tips) = (&*self.repo, self.mark_visible(view, live)?);
+        for head in view.heads.iter() {
+            let values = head.state.ref_values(self.store.source_of(repo))?;
+            live.add(repo, values.into_iter().chain([head.id]), PurgedBlobs::Skip)?;
+        }
+        // Stored chunks are useless without their manifests, even if no commit names those.
+        for &head in large {
+            live.add_content(repo, (FileKind::Large, head), PurgedBlobs::Keep)?;
+        }
+        Ok(tips)
+    }
+
+    /// Marks the merged view, parts of which exist only in memory.
+    fn mark_view(&self, view: &View, live: &mut LiveObjects) -> VolumeResult<()> {
+        let (src, state) = (self.store.source(view), view.state);
+        let roots = [view.tree, state.ids, state.names, state.refs];
+        live.add(src.objs, roots, PurgedBlobs::Keep)?;
+        live.add(src.objs, view.commit, PurgedBlobs::Skip)?;
+        // The inputs of merged text are in no tree.
+        for id in read_list(src, &state, MULTI_VERSION)? {
+            for content in state.record(src, id)?.iter().flat_map(contents_of) {
+                live.add_content(src.objs, content, PurgedBlobs::Keep)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl RunningPrune {
+    /// Returns whether an object stays.
+    pub(in crate::volume) fn keeps(&self, id: &Oid) -> bool {
+        self.live.contains(id)
+    }
+
+    /// Returns the purged blobs that have no use left in the history.
+    pub(in crate::volume) fn erased_blobs(&self) -> HashSet<Oid> {
+        &self.removals.objects.blobs - &self.rewritten
+    }
+
+    /// Ends the first phase: packs the marked objects, and waits until no lease exists.
+    pub(in crate::volume) fn pack(&mut self) -> VolumeResult<PrunePermit> {
+        let repo = &self.remover.repo;
+        // Clients wait for a purge, but not for a cut.
+        let has_time = self.remover.has_applied_purges();
+        self.packs.add(repo, &self.live.take_list(), has_time)?;
+        let attempt = |n| {
+            std::thread::sleep(if n > 0 { LEASE_PAUSE } else { Duration::ZERO });
+            repo.permit_prune(LEASE_WAIT)
+        };
+        let permit = (0..LEASE_ATTEMPTS).find_map(attempt);
+        let permit = permit.ok_or(VolumeError::Busy("a fetch, push or upload is running"))?;
+        // An interrupted fetch may have purged content, or rely on objects that are about to go.
+        match std::fs::remove_dir_all(repo.unfinished_dir()) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(permit),
+        }
+    }
+
+    /// Marks what is new in `view`, and what the inode table uses. Returns the commits that clients
+    /// see of the view, the best one first.
+    pub(in crate::volume) fn mark_rest(
+        &mut self,
+        view: &View,
+        large: &[Oid],
+        used: impl FnOnce() -> Vec<UsedContent>,
+    ) -> VolumeResult<Vec<Oid>> {
+        let (remover, live) = (&self.remover, &mut self.live);
+        let mut tips = remover.mark_history(view, large, live)?;
+        remover.mark_view(view, live)?;
+        // Open files are marked afterwards: content that only they keep is not written again, and a
+        // later prune must remove it.
+        let purged = self.removals.objects.blobs.iter().copied();
+        self.rewritten = purged.filter(|id| live.contains(id)).collect();
+        for (content, is_needed) in used() {
+            let purged = if is_needed {
+                PurgedBlobs::Keep
+            } else {
+                PurgedBlobs::Skip
+            };
+            live.add_content(&*view.stage, content, purged)?;
+        }
+        // A clone may have the merge of the heads, which no head reaches.
+        let is_stored = |id: &Oid| remover.repo.has(id).unwrap_or(false);
+        if let Some(merge) = view
+            .commit
+            .filter(|_| view.heads.len() > 1)
+            .filter(is_stored)
+        {
+            tips.insert(0, remover.export.commit(merge)?);
+            live.add(&*remover.repo, tips.first().copied(), PurgedBlobs::Keep)?;
+        }
+        Ok(tips)
+    }
+
+    /// Packs what [`Self::mark_rest`] has marked.
+    pub(in crate::volume) fn pack_rest(&mut self) -> VolumeResult<()> {
+        let repo = &self.remover.repo;
+        self.packs.add(repo, &self.live.take_list(), false)?;
+        if !self.removals.purges.is_empty() {
+            repo.excuse_purged_blobs()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes every unmarked object. Even after an error, some objects may be gone.
+    pub(in crate::volume) fn delete(&mut self, permit: &PrunePermit) -> std::io::Result<()> {
+        let (remover, packs) = (&self.remover, std::mem::take(&mut self.packs));
+        let delete = || packs.remove_others(&remover.repo, self.live.shallow_commits(), permit);
+        let deleted = remover.export.while_pruning(delete);
+        remover.store.forget_commit_graph();
+        deleted
+    }
+
+    /// Records the prune as done. This comes last, so that a crash repeats the prune.
+    pub(in crate::volume) fn finish(self) -> VolumeResult<()> {
+        self.local.save(self.remover.repo.path())?;
+        let pruned = self.removals.notes().map(|note| note.to).collect();
+        write_ids(&self.remover.store.dir.join(PRUNED_FILE), &pruned)?;
+        let mut done = lock(&self.remover.progress);
+        (done.pruned, done.rewritten) = (pruned, self.rewritten);
+        Ok(())
+    }
+}

@@ -1,0 +1,223 @@
+//! What a volume has stored, without the mounts and the worker: the repository, the view, and what
+//! follows from the two. The export, pushes and removals hold this type in place of the volume.
+//!
+//! Invariant: nothing here changes the view, and only the view is read from the inode table.
+//! Lock order: `ref_table`, then the commit graph. Threads: any.
+
+mod times;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use super::ancestry::HeadAncestry;
+use super::chain::{CommitContext, CommitStorage, PreparedCommit};
+use super::inode_table::InodeTable;
+use super::view::View;
+use super::{AuthorIdentity, VolumeResult, derive};
+use crate::base::id::{FileId, NodeId, Oid, VolumeName};
+use crate::base::stamp::Stamp;
+use crate::base::sync::lock;
+use crate::model::merge::project::project;
+use crate::model::merge::pushed_tree::have_same_files;
+use crate::model::merge::ref_table::RefTable;
+use crate::model::record::cache::TrieCache;
+use crate::model::record::change::{self, RecordChange};
+use crate::model::record::commit_graph::{CommitGraph, GraphCache};
+use crate::model::record::draft::DotResolver;
+use crate::model::record::model::Record;
+use crate::model::record::{RecordStore, git_commit, trie};
+use crate::storage::git::objects::{GitObject, LayeredStore, MemoryStore, ObjectStore};
+use crate::storage::git::repo::BareRepo;
+use crate::storage::journal::{Journal, JournalEntry};
+
+/// The stored history of one volume. See the module documentation.
+#[derive(Debug)]
+pub struct VolumeStore {
+    pub(super) name: VolumeName,
+    pub(super) dir: PathBuf,
+    pub(super) author: AuthorIdentity,
+    pub(super) repo: Arc<BareRepo>,
+    pub(super) cache: TrieCache,
+    journal: Arc<Journal>,
+    table: Arc<Mutex<InodeTable>>,
+    graph: GraphCache,
+    /// The latest table of refs, with the id of the blob that the table was derived from.
+    ref_table: Mutex<Option<(Oid, Arc<RefTable>)>>,
+    arrivals: times::ArrivalWatch,
+}
+
+impl VolumeStore {
+    pub(super) fn new(
+        dir: &Path,
+        name: VolumeName,
+        author: AuthorIdentity,
+        repo: Arc<BareRepo>,
+        journal: Arc<Journal>,
+        table: Arc<Mutex<InodeTable>>,
+    ) -> Self {
+        Self {
+            name,
+            dir: dir.to_owned(),
+            author,
+            repo,
+            cache: TrieCache::default(),
+            journal,
+            table,
+            graph: GraphCache::default(),
+            ref_table: Mutex::default(),
+            arrivals: times::ArrivalWatch::default(),
+        }
+    }
+
+    pub(super) fn view(&self) -> View {
+        lock(&self.table).view.clone()
+    }
+
+    pub(super) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
+        self.source_of(&*view.stage)
+    }
+
+    pub(super) fn source_of<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
+        RecordStore::new(objs, &self.cache)
+    }
+
+    pub(super) fn graph<'a>(&'a self, objs: &'a dyn ObjectStore) -> CommitGraph<'a> {
+        self.graph.over(objs)
+    }
+
+    /// Forgets the ancestry of commits, after a prune.
+    pub(super) fn forget_commit_graph(&self) {
+        self.graph.clear();
+    }
+
+    /// Returns the default branch and all other refs of a view.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn ref_table(&self, view: &View) -> VolumeResult<Arc<RefTable>> {
+        let mut cached = lock(&self.ref_table);
+        if let Some((_, table)) = cached.as_ref().filter(|(id, _)| *id == view.state.refs) {
+            return Ok(table.clone());
+        }
+        let stored = view.state.refs(self.source(view))?;
+        let table = Arc::new(RefTable::derive(self.graph(&*view.stage), stored)?);
+        *cached = Some((view.state.refs, table.clone()));
+        Ok(table)
+    }
+
+    /// Returns the node that made a commit in the history of a view.
+    #[must_use]
+    pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
+        let id = HeadAncestry::new(self.repo.clone(), &view.heads)
+            .record_commit(stamp.dot())
+            .ok()??;
+        let head = derive::read_head(self.source(view), id).ok()?;
+        (head.stamp.dot() == stamp.dot()).then_some(head.node)
+    }
+
+    /// Visits the old and the new form of the records that differ between `before` and `view`, or
+    /// every record if `before` is `None`.
+    pub(super) fn visit_changed_records(
+        &self,
+        before: Option<&View>,
+        view: &View,
+        mut visit: impl FnMut(FileId, Option<&Record>, Option<&Record>),
+    ) -> VolumeResult<()> {
+        let both = LayeredStore::new(before.unwrap_or(view).stage.clone(), view.stage.clone());
+        let src = self.source_of(&both);
+        let was = before.map_or_else(|| trie::empty::<Record>(src), |it| Ok(it.state.ids))?;
+        Ok(src.visit_changed([was, view.state.ids], |id, old, new| {
+            visit(id, old, new);
+            Ok(())
+        })?)
+    }
+
+    /// Returns the context for creating commits in the volume.
+    pub(crate) fn commit_context(&self) -> CommitContext<'_> {
+        CommitContext {
+            objects: self.repo.clone(),
+            cache: &self.cache,
+            author: &self.author,
+            disk: self,
+        }
+    }
+
+    /// Applies changes of files to `next`, a commit on `view`, and updates the commit's tree.
+    pub(super) fn apply(
+        &self,
+        view: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+        next: &mut PreparedCommit,
+    ) -> VolumeResult<()> {
+        let before = next.state;
+        self.apply_to_state(view, stage, changes, next)?;
+        next.tree = project(
+            self.source_of(stage),
+            Some((&before, next.tree)),
+            &next.state,
+        )?;
+        Ok(())
+    }
+
+    /// Like [`Self::apply`], but leaves the tree as it is. This suits changes of refs.
+    pub(super) fn apply_to_state(
+        &self,
+        view: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+        next: &mut PreparedCommit,
+    ) -> VolumeResult<()> {
+        let src = self.source_of(stage);
+        let dots = HeadAncestry::new(self.repo.clone(), &view.heads);
+        next.state = change::apply(src, &dots, &next.state, next.stamp, changes)?;
+        Ok(())
+    }
+
+    /// Gives `next` a content commit on `parents`. A parent that contains the other parents and has
+    /// the same files is used as it is.
+    pub(super) fn merge_content(
+        &self,
+        stage: &MemoryStore,
+        next: &mut PreparedCommit,
+        parents: Vec<Oid>,
+        message: &str,
+    ) -> VolumeResult<()> {
+        if let [only] = self.graph(stage).independent(&parents)?[..] {
+            let tree = git_commit::read(stage, &only)?.tree;
+            if have_same_files(stage, tree, next.tree)? {
+                (next.content, next.tree) = (Some(only), tree);
+                return Ok(());
+            }
+        }
+        next.write_content(&self.commit_context(), stage, parents, message)
+    }
+}
+
+impl CommitStorage for VolumeStore {
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        let log = || self.journal.append(&JournalEntry::Objects(pack));
+        self.repo.hold(objects, log)?;
+        Ok(())
+    }
+
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        Ok(self.repo.flush(objects)?)
+    }
+
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
+        Ok(self.journal.append(entry)?)
+    }
+
+    fn last(&self) -> u64 {
+        self.journal.last()
+    }
+
+    fn sync(&self, number: u64) -> VolumeResult<()> {
+        Ok(self.journal.sync(number)?)
+    }
+
+    fn author_time_ms(&self, stamp: Stamp) -> Option<u64> {
+        self.own_commit_ms(stamp)
+    }
+}

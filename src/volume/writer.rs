@@ -1,0 +1,46 @@
+//! The interface through which pushes and removals commit. The worker implements it, so a holder
+//! runs on the worker's thread, and the view changes only by the holder's own calls.
+
+use super::VolumeResult;
+use super::chain::PreparedCommit;
+use super::view::View;
+use crate::storage::git::objects::MemoryStore;
+
+/// Makes commits on the local branch.
+pub(super) trait CommitWriter {
+    /// Commits the writes that are due. With `all`, also commits open and waiting files.
+    fn commit(&mut self, all: bool) -> VolumeResult<()>;
+
+    /// Returns whether this node may commit. A read-only member may not.
+    fn may_commit(&self) -> bool;
+
+    /// Returns whether some write of the mounts is in no commit yet.
+    fn has_uncommitted_writes(&self) -> bool;
+
+    /// Takes the next stamp, and returns a commit on `base` that has no changes yet.
+    fn next_commit(&self, base: &View) -> PreparedCommit;
+
+    /// Makes a commit on `base` the new head and notifies the node. `base` must contain the view.
+    /// The commit covers no new journal entries.
+    fn install(
+        &mut self,
+        base: &View,
+        stage: &MemoryStore,
+        new: PreparedCommit,
+    ) -> VolumeResult<()>;
+
+    /// Syncs admitted heads, writes journal-only objects to a pack, and updates the git refs.
+    fn flush_held(&mut self) -> VolumeResult<()>;
+
+    /// Runs [`Self::flush_held`] and returns whether the flush succeeded. A failed flush is retried
+    /// later.
+    fn flush_held_or_warn(&mut self) -> bool;
+
+    /// Creates a checkpoint commit: a record commit without changes whose content is the view's
+    /// derived commit. The derived commit is identical on every node, so later views descend from
+    /// the commit given to a client.
+    fn checkpoint(&mut self, view: &View) -> VolumeResult<()> {
+        let next = self.next_commit(view);
+        self.install(view, &MemoryStore::over(view.stage.clone()), next)
+    }
+}
