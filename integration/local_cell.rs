@@ -18,6 +18,7 @@ use cellfs::network::replicator::exchange::HaveSet;
 use cellfs::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use cellfs::storage::git::repo::BareRepo;
 use cellfs::storage::git::{closure, incoming};
+use cellfs::volume::VolumeStart;
 use cellfs::volume::error::VolumeError;
 use cellfs::volume::inode::{InodeNumber, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
@@ -56,6 +57,8 @@ fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
         "cell".parse().expect("a name"),
         identity,
         Arc::new(SilentListener),
+        u64::MAX,
+        VolumeStart::Recover,
     )
     .expect("the volume opens")
 }
@@ -134,9 +137,9 @@ impl LocalCell {
         let wanted = offered.iter().filter(|head| want.contains(&head.id));
         let values = wanted.flat_map(|head| head.state.ref_values(src).expect("the refs"));
         let roots: Vec<Oid> = values.chain(want.iter().copied()).collect();
-        let withheld = from.withheld_blobs().expect("the purges");
+        let withheld = from.remover().withheld_blobs().expect("the purges");
         let mut requests = vec![HaveSet::new(heads(to), view.seen())];
-        if !to.gaps().expect("the gaps").is_empty() {
+        if !to.removals().expect("the removals").is_empty() {
             requests.extend([HaveSet::new(heads(to), Vec::new()), HaveSet::default()]);
         }
         let mut outcome = Ok(());
@@ -148,16 +151,19 @@ impl LocalCell {
                 .and_then(|missing| incoming::send_listed(held, &missing.ids, &mut pack))
                 .map_err(|error| format!("cannot send: {error}"))?;
             let received = incoming::receive(repo, pack.as_slice()).expect("received");
-            let gaps = match to.screen_heads(&received.layered_over(repo), &want) {
+            let removals = match to
+                .remover()
+                .screen_heads(&received.layered_over(repo), &want)
+            {
                 Err(error @ VolumeError::Records(_)) => {
                     outcome = Err(error.to_string());
                     continue;
                 }
-                gaps => gaps.map_err(|error| error.to_string())?,
+                removals => removals.map_err(|error| error.to_string())?,
             };
-            let admitted = received.admit_around(repo, &roots, &gaps.objects, || Ok(()));
+            let admitted = received.admit_around(repo, &roots, &removals.objects, || Ok(()));
             outcome = admitted.map(drop).map_err(|error| error.to_string());
-            if outcome.is_ok() || gaps.predates_cut {
+            if outcome.is_ok() || removals.predates_cut {
                 break;
             }
         }

@@ -16,9 +16,11 @@ use cellfs::base::retention_policy::RetentionPolicy;
 use cellfs::fs::{CallerCredentials, RenameMode, SetAttr, SetXattrMode, VolumeFs};
 use cellfs::model::record::model::FileKind;
 use cellfs::storage::git::incoming;
+use cellfs::volume::VolumeStart;
 use cellfs::volume::chain::CommitStorage;
-use cellfs::volume::gaps::{HistoryRule, PurgeSelection};
 use cellfs::volume::inode::{InodeNumber, ROOT_INO};
+use cellfs::volume::removal::LocalHistoryPlan;
+use cellfs::volume::removal::{HistoryRule, PurgeSelection};
 use cellfs::volume::view::HeadInfo;
 use cellfs::volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
@@ -43,7 +45,15 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
         name: format!("n{node}"),
     };
     let name = "cell".parse().expect("a name");
-    Volume::open(dir, name, who, Arc::new(NoopListener)).map_err(|e| e.to_string())
+    Volume::open(
+        dir,
+        name,
+        who,
+        Arc::new(NoopListener),
+        u64::MAX,
+        VolumeStart::Recover,
+    )
+    .map_err(|e| e.to_string())
 }
 
 pub(crate) fn mount(v: &Arc<Volume>) -> VolumeFs {
@@ -367,7 +377,11 @@ fn pull(from: &Volume, to: &Volume) {
     incoming::send(&**from.repo(), &want, &ids(to), &mut stream).expect("sent");
     if stream.get(8..12) != Some(&[0; 4]) {
         let came = incoming::receive(to.repo(), stream.as_slice()).expect("received");
-        let held_lasts = || to.sync(to.last()).map_err(std::io::Error::other);
+        let held_lasts = || {
+            to.store()
+                .sync(to.store().last())
+                .map_err(std::io::Error::other)
+        };
         came.admit(to.repo(), &want, held_lasts).expect("complete");
     }
     to.admit(want).expect("admitted");
@@ -733,7 +747,11 @@ fn third(base: &Path) {
 fn fourth(base: &Path) {
     let r = WorkloadRun::start(base);
     let prune = || {
-        let pruned = r.v.prune(r.v.gaps().expect("the gaps"), Arc::new(Vec::new));
+        let pruned = r.v.prune(
+            r.v.removals().expect("the removals"),
+            Arc::new(Vec::new),
+            &LocalHistoryPlan::default(),
+        );
         assert!(pruned.expect("pruned"));
     };
     r.put("secret", b"secret", true);
@@ -747,7 +765,7 @@ fn fourth(base: &Path) {
         ref_patterns: Vec::new(),
     };
     let plan =
-        r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000, &[]);
+        r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000, &[], &[]);
     assert!(r.v.commit_cut(&plan.expect("planned")).expect("cut"));
     r.put("during-cut", b"acknowledged before the prune", true);
     prune();

@@ -37,7 +37,7 @@ pub const SETTINGS: u8 = 1;
 /// The retention ledger and retention policies. Stored as the first byte of each.
 pub const RETENTION: u8 = 1;
 /// The notes of cuts and purges, and the files that record their local effects.
-pub const GAPS: u8 = 1;
+pub const REMOVALS: u8 = 1;
 /// What an interrupted fetch has received. Stored as the first byte of the file.
 pub const UNFINISHED: u8 = 1;
 /// Named tokens. Stored as the first byte of a setting's value.
@@ -51,7 +51,7 @@ pub const DISK: [(&str, u8); 20] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
-    ("gaps", GAPS),
+    ("gaps", REMOVALS),
     ("handed", HANDOVER),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),

@@ -1,6 +1,7 @@
 //! An append-only file of fixed-size records: 8 bytes of magic, then each record and its CRC-32.
 //!
-//! Invariants: records are durable when a write returns. Reading stops at the first damaged record,
+//! Invariants: records are durable when a write returns, except in a cache.
+//! Reading stops at the first damaged record,
 //! and the next append cuts off everything from there. Threads: the owner locks.
 
 use std::fs::File;
@@ -22,6 +23,7 @@ pub struct RecordFile<const N: usize> {
     records: u64,
     /// The file may hold more than `records` valid records.
     is_torn: bool,
+    syncs_appends: bool,
 }
 
 impl<const N: usize> RecordFile<N> {
@@ -57,7 +59,15 @@ impl<const N: usize> RecordFile<N> {
             magic,
             records: records as u64,
             is_torn: ignored > 0,
+            syncs_appends: true,
         })
+    }
+
+    /// Makes appends faster but not durable, for a file that is only a cache.
+    #[must_use]
+    pub fn without_sync(mut self) -> Self {
+        self.syncs_appends = false;
+        self
     }
 
     /// Returns the number of valid records.
@@ -87,7 +97,9 @@ impl<const N: usize> RecordFile<N> {
             file.set_len(end)?;
         }
         file.write_all_at(&encode(&[], records), end)?;
-        file.sync_all()?;
+        if self.syncs_appends {
+            file.sync_all()?;
+        }
         self.records += records.len() as u64;
         self.is_torn = false;
         Ok(())

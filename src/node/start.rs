@@ -95,7 +95,7 @@ async fn serve(
         inherited_volumes: inherited.volumes,
     })?;
     config.jobs = services.jobs.clone();
-    config.refuses_first_release = services.retention.state.has_gaps();
+    config.refuses_first_release = services.retention.state.has_removals();
     let node = Arc::new(NodeInner {
         services,
         folders,

@@ -308,7 +308,7 @@ impl HistoryService {
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);
-        let found = v.repo().read_across_removals(read)?;
+        let found = v.repo().read_across_prunes(read)?;
         let mut found: MergesResponse = convert_via_json(&found)?;
         let names = self.members.names();
         for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
@@ -359,7 +359,7 @@ impl HistoryService {
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.file_log(&history_tip(&v.view()), path, limit);
-        let events = match v.repo().read_across_removals(read) {
+        let events = match v.repo().read_across_prunes(read) {
             Ok(events) => events,
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),

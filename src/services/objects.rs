@@ -128,6 +128,7 @@ fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
 /// Reads and verifies a local git object.
 fn git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<objects::GitObject>> {
     volume
+        .remover()
         .check_not_purged(crate::model::record::model::FileKind::File, *id)
         .map_err(CommandError::failed)?;
     let found = volume.repo().find(id).map_err(CommandError::failed)?;

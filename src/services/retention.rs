@@ -102,9 +102,9 @@ pub(crate) struct RetentionState {
     pass: tokio::sync::Mutex<()>,
     /// Held while objects are removed after a cut or purge.
     removal: tokio::sync::Mutex<()>,
-    gaps_changed: tokio::sync::Notify,
+    removals_changed: tokio::sync::Notify,
     /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
-    has_gaps: Arc<AtomicBool>,
+    has_removals: Arc<AtomicBool>,
     reviews: local_history::ReviewSchedule,
     object_blob_ids: purge::small_objects::ObjectBlobIds,
 }
@@ -116,16 +116,16 @@ impl RetentionState {
             clock_skews: Mutex::default(),
             pass: tokio::sync::Mutex::default(),
             removal: tokio::sync::Mutex::default(),
-            gaps_changed: tokio::sync::Notify::new(),
-            has_gaps: Arc::default(),
+            removals_changed: tokio::sync::Notify::new(),
+            has_removals: Arc::default(),
             reviews: Default::default(),
             object_blob_ids: Default::default(),
         }
     }
 
     /// Returns the flag that is set once a volume has a cut or a purge.
-    pub(crate) fn has_gaps(&self) -> Arc<AtomicBool> {
-        self.has_gaps.clone()
+    pub(crate) fn has_removals(&self) -> Arc<AtomicBool> {
+        self.has_removals.clone()
     }
 }
 

@@ -52,6 +52,7 @@ use crate::services::settings::{SettingsService, SettingsStore};
 use crate::services::tokens::{AccessTokens, TokenService};
 use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::services::{events, handover, mirrors, replication, retention, settings};
+use crate::volume::VolumeStart;
 use crate::volume::preview_table::FilePreview;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener, Volume, VolumeResult};
@@ -328,12 +329,19 @@ impl VolumeWiring for Services {
             node: self.members.id(),
             name: self.options.name.clone(),
         };
-        let open = match lock(&self.inherited_volumes).remove(name) {
-            true => Volume::open_after_handover,
-            false => Volume::open_with_threshold,
+        let start = match lock(&self.inherited_volumes).remove(name) {
+            true => VolumeStart::TakeOver,
+            false => VolumeStart::Recover,
         };
         let listener = Arc::new(CommitForwarder(self.me.clone()));
-        let volume = open(dir, name.clone(), identity, listener, LARGE_FILE_THRESHOLD)?;
+        let volume = Volume::open(
+            dir,
+            name.clone(),
+            identity,
+            listener,
+            LARGE_FILE_THRESHOLD,
+            start,
+        )?;
         let read_failed = self.scrub.packs.read_failed.clone();
         volume
             .repo()
@@ -343,7 +351,7 @@ impl VolumeWiring for Services {
             volume: name.clone(),
             transfers: self.transfers.clone(),
         }));
-        volume.set_replica_waiter(Arc::new(SyncWaiter {
+        volume.set_level_waiter(Arc::new(SyncWaiter {
             levels: Arc::downgrade(&self.levels),
             volume: name.clone(),
             runtime: self.runtime.clone(),
@@ -381,9 +389,9 @@ impl CommitListener for CommitForwarder {
         }
     }
 
-    fn gaps_changed(&self) {
+    fn removals_changed(&self) {
         if let Some(services) = self.0.upgrade() {
-            services.retention.note_gaps();
+            services.retention.note_removals();
         }
     }
 

@@ -53,20 +53,22 @@ fn failed(e: impl std::fmt::Display) -> GitRefusal {
 
 fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<FetchVerdict> {
     let named = [fetch.wants.as_slice(), &fetch.haves].concat();
-    let mut unexported = HashSet::from_iter(volume.unexported_objects(named.clone())?);
+    let mut unexported = HashSet::from_iter(volume.export().unexported_objects(named.clone())?);
     let is_allowed =
         |unexported: &HashSet<_>| !fetch.wants.iter().any(|id| unexported.contains(id));
     if !is_allowed(&unexported) {
         // The client may have the id from another node, ahead of this node's refs.
         volume.publish_main()?;
-        unexported = HashSet::from_iter(volume.unexported_objects(named)?);
+        unexported = HashSet::from_iter(volume.export().unexported_objects(named)?);
     }
     let mut verdict = FetchVerdict::default();
     if is_allowed(&unexported) {
         let mut haves = fetch.haves.clone();
         haves.retain(|id| !unexported.contains(id));
-        verdict.brings_pointers = volume.brings_pointers(&fetch.wants, haves.first().copied())?;
-        let cut_ms = volume.fetch_reaches_cut(&fetch.wants, &haves)?;
+        verdict.brings_pointers = volume
+            .export()
+            .brings_pointers(&fetch.wants, haves.first().copied())?;
+        let cut_ms = volume.remover().fetch_reaches_cut(&fetch.wants, &haves)?;
         verdict.history_from = cut_ms.map(|ms| i64::try_from(ms / 1000).unwrap_or(i64::MAX));
     }
     verdict.unexported = unexported;
@@ -125,9 +127,9 @@ impl GitHost for GitBackend {
     async fn begin_push(&self, name: &VolumeName, shallow: Vec<Oid>) -> GitResult<PushAdmission> {
         let admit = move |volume: &Arc<Volume>| {
             let lease = volume.repo().lease();
-            let accepts_shallow = !volume.gaps()?.points.is_empty();
+            let accepts_shallow = !volume.removals()?.points.is_empty();
             if accepts_shallow {
-                volume.expect_shallow_commits(shallow)?;
+                volume.remover().expect_shallow_commits(shallow)?;
             }
             Ok(PushAdmission {
                 guard: Some(Arc::new(lease)),
@@ -146,7 +148,7 @@ impl GitHost for GitBackend {
     ) -> Result<(), String> {
         let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
         if let Some(dir) = quarantine.map(Path::to_owned) {
-            let found = self.with_volume(name, move |it| it.find_purged_in(&dir));
+            let found = self.with_volume(name, move |it| it.remover().find_purged_in(&dir));
             if let Some(blob) = found.await.map_err(|e| e.to_string())? {
                 return Err(format!(
                     "this push would bring back content that was purged (blob {blob}). \
@@ -173,7 +175,7 @@ impl GitHost for GitBackend {
         }
         let is_admin = grant.rights >= AccessRights::Admin;
         let done = self.with_volume(name, move |volume| {
-            if !is_admin && volume.rewrites_default_branch(&updates)? {
+            if !is_admin && volume.pushes().rewrites_default_branch(&updates)? {
                 let why = "a forced push of the default branch needs a token with --rights admin";
                 return Ok(vec![Err(why.to_owned()); count]);
             }

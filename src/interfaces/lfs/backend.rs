@@ -58,7 +58,7 @@ impl LfsBackend {
     fn volume(&self, name: &VolumeName) -> LfsResult<Arc<Volume>> {
         let v = self.volumes.get(name);
         let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
-        match volume.has_applied_purges() {
+        match volume.remover().has_applied_purges() {
             true => Ok(volume),
             false => Err(LfsRefusal::Busy(format!(
                 "volume {name} is removing purged content"
@@ -184,7 +184,12 @@ impl LfsHost for LfsBackend {
     }
 
     async fn store_upload(&self, name: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()> {
-        if self.volume(name)?.check_large_not_purged(&id).is_err() {
+        if self
+            .volume(name)?
+            .remover()
+            .check_large_not_purged(&id)
+            .is_err()
+        {
             return Err(LfsRefusal::Purged(id));
         }
         self.with_index(name, move |index| index.store_upload(&id, file))

@@ -11,13 +11,13 @@ use crate::base::id::{BranchId, Oid};
 use crate::model::record::cache::TrieCache;
 use crate::model::record::commit;
 use crate::model::record::commit::{RecordCommit, has_seen};
-use crate::model::record::gaps::HistoryGaps;
+use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::{RecordError, RecordStore};
 use crate::network::replicator::HeadAnnouncement;
 use crate::storage::git::closure::MissingObjects;
 use crate::storage::git::incoming;
 use crate::storage::git::incoming::IncomingError;
-use crate::storage::git::objects::{GappedStore, GitObject, ObjectError, ObjectStore};
+use crate::storage::git::objects::{CutStore, GitObject, ObjectError, ObjectStore};
 
 /// Why a response is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -177,11 +177,11 @@ fn common_ancestors(
     held: &dyn ObjectStore,
     want: &[Oid],
     seen: &[(BranchId, u64)],
-    gaps: &HistoryGaps,
+    removals: &HistoryRemovals,
 ) -> Vec<Oid> {
-    let held = &GappedStore {
+    let held = &CutStore {
         objs: held,
-        gaps: &gaps.objects,
+        removed: &removals.objects,
     };
     let mut out = Vec::new();
     if seen.is_empty() {
@@ -195,7 +195,12 @@ fn common_ancestors(
         };
         // The requester lacks a wanted commit, regardless of the commit's dot.
         if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
-            out.extend(gaps.stand_in(c.head.stamp.dot()).is_none().then_some(id));
+            out.extend(
+                removals
+                    .stand_in(c.head.stamp.dot())
+                    .is_none()
+                    .then_some(id),
+            );
         } else {
             todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
         }
@@ -253,10 +258,10 @@ pub fn list_missing(
         .iter()
         .chain(&bases)
         .filter_map(|id| commit::state_of(held, id).ok());
-    let gaps = HistoryGaps::read(held, states.map(|state| state.refs)).unwrap_or_default();
-    bases.extend(common_ancestors(held, want, &have.seen, &gaps));
+    let removals = HistoryRemovals::read(held, states.map(|state| state.refs)).unwrap_or_default();
+    bases.extend(common_ancestors(held, want, &have.seen, &removals));
     let (want, bases) = (with_refs(want), with_refs(&bases));
-    incoming::list_to_send(held, &want, &bases, &gaps.objects, is_withheld)
+    incoming::list_to_send(held, &want, &bases, &removals.objects, is_withheld)
 }
 
 #[cfg(test)]

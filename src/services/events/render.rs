@@ -182,7 +182,7 @@ impl EventRenderer<'_> {
         }
         let heads = old.heads.iter().chain(new.heads.iter());
         let past: Vec<_> = heads.filter_map(|head| head.content).collect();
-        let root = volume.clone_filter(&volume.view(), &past)?;
+        let root = volume.export().clone_filter(&volume.view(), &past)?;
         // The filters of the last path's directories. The paths are sorted, so most are reused.
         let mut trail: Vec<(EntryName, CloneFilter)> = Vec::new();
         let mut visible = Vec::new();

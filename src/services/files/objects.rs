@@ -83,7 +83,7 @@ impl FilesStore {
                 }
                 Cid::Git(id) => {
                     volume.publish_main()?;
-                    !volume.unexported_objects(vec![id])?.is_empty()
+                    !volume.export().unexported_objects(vec![id])?.is_empty()
                 }
             })
         })

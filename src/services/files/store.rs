@@ -70,7 +70,7 @@ impl FilesStore {
 
     pub(super) fn volume(&self, name: &VolumeName) -> FilesResult<Arc<Volume>> {
         match self.volumes.get(name) {
-            Some(volume) if volume.has_applied_purges() => Ok(volume),
+            Some(volume) if volume.remover().has_applied_purges() => Ok(volume),
             Some(_) => Err(FilesError::Purging(name.clone())),
             None if self.volumes.open_failures().contains_key(name) => Err(FilesError::failed(
                 format!("volume {name} cannot be opened"),

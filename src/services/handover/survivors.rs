@@ -91,10 +91,11 @@ pub(crate) fn list_survivors(
 /// Describes the commits before a cut that this node has spared and the policy keeps. No request
 /// carries them to another member. Commits that stay only because they arrived late do not count.
 pub(crate) fn describe_local_history(service: &HandoverService, volume: &Volume) -> Option<String> {
-    let local = volume.local_history();
+    let local = volume.remover().local_history();
     let rule = service.inventory.stored_history_rule(volume.name());
     let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
-    let cut = (volume.gaps().ok()).and_then(|gaps| gaps.complete_from(volume.commit_times()));
+    let cut =
+        (volume.removals().ok()).and_then(|removals| removals.complete_from(volume.commit_times()));
     let is_cut_early = horizon_ms
         .zip(cut)
         .is_none_or(|(ms, cut)| cut.latest_ms > ms);

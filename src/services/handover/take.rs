@@ -190,7 +190,7 @@ fn start_download(
     let start = || -> VolumeResult<bool> {
         let manifest = volume.manifest_head(&head)?;
         if !is_object {
-            volume.check_large_not_purged(&manifest.sha256)?;
+            volume.remover().check_large_not_purged(&manifest.sha256)?;
         }
         let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
         let mut running = service.transfers.status().downloads.into_iter();

@@ -181,7 +181,7 @@ impl HealthService {
             ))
         });
         let all = clocks.chain(full).chain(troubles).chain(damaged);
-        let all = all.chain(volumes.iter().flat_map(|v| v.warnings()));
+        let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
         let unopened = self.volumes.open_failures().clone();
         let all = all.chain(unopened.into_values());
         all.chain(hidden).chain(aside).collect()

@@ -62,7 +62,7 @@ impl RestorableContent {
         if !entry.kind.has_bytes() {
             return None;
         }
-        if let Err(VolumeError::Purged) = volume.check_not_purged(entry.kind, blob) {
+        if let Err(VolumeError::Purged) = volume.remover().check_not_purged(entry.kind, blob) {
             return Some(SkipReason::Purged);
         }
         if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
@@ -278,7 +278,7 @@ pub(crate) fn restore(
     let past = match past.plain_commit().is_some()
         && past.find(&path)?.is_some_and(|it| it.dir.is_some())
     {
-        true => (past.map_tree(|stage, tree| volume.tree_as_in_folder(stage, tree)))
+        true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))
             .map_err(CommandError::failed)?,
         false => past,
     };

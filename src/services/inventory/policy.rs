@@ -10,7 +10,7 @@ use crate::base::id::VolumeName;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers::MemberInfo;
-use crate::volume::gaps::HistoryRule;
+use crate::volume::removal::HistoryRule;
 
 /// The value of a volume's setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -34,7 +34,7 @@ use crate::services::objects::catalog::ObjectFate;
 use crate::services::roles::tags;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::view::View;
-use crate::volume::{ReplicaWaiter, Volume};
+use crate::volume::{LevelWaiter, Volume};
 
 /// Pause before a member is asked again whether it has become an owner.
 const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
@@ -88,7 +88,9 @@ impl LevelService {
                     items = vec![large(path.as_bytes(), it.blob)];
                 }
                 Some(it) if it.kind == FileKind::Dir => {
-                    for file in volume.large_files_below(view, path.as_bytes())? {
+                    for file in
+                        ViewPathResolver::new(volume, view).large_files_below(path.as_bytes())?
+                    {
                         items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
                     }
                 }
@@ -311,7 +313,7 @@ pub(crate) struct SyncWaiter {
     pub(crate) runtime: Handle,
 }
 
-impl ReplicaWaiter for SyncWaiter {
+impl LevelWaiter for SyncWaiter {
     fn wait(
         &self,
         file: Option<&VolumePath>,

@@ -13,7 +13,7 @@ use crate::control::failure::CommandError;
 use crate::services::blocking::Blocking;
 use crate::services::members::state_keys::{ABLE_KEY, MIRROR_PREFIX};
 use crate::services::settings::map::CellSettings;
-use crate::volume::gaps::HistoryRule;
+use crate::volume::removal::HistoryRule;
 
 /// Returns whether the mirrors allow `asker` to cut at the commit with the stamp `point_ms`.
 pub(crate) async fn allows_cut(
@@ -33,7 +33,7 @@ pub(crate) async fn allows_cut(
     };
     let plan = service.blocking(move |service| {
         let mirrors = positions::list(service, volume.name());
-        let plan = volume.plan_cut(&rule, clock::now_ms(), &mirrors);
+        let plan = volume.plan_cut(&rule, clock::now_ms(), &mirrors, &[]);
         plan.map_err(CommandError::failed)
     });
     plan.await.is_ok_and(|plan| {

@@ -13,7 +13,7 @@ use super::{ConfiguredMirror, MirrorReport, MirrorService};
 use crate::base::id::{Oid, VolumeName};
 use crate::control::wire::MirrorHold;
 use crate::network::peers::MemberState;
-use crate::volume::gaps::MirrorPosition;
+use crate::volume::removal::MirrorPosition;
 
 fn file_of(service: &MirrorService, mirror: &ConfiguredMirror) -> PathBuf {
     service.options.state.join("mirrors").join(&mirror.id)

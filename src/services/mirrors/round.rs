@@ -132,13 +132,13 @@ impl<'a> MirrorRound<'a> {
         let read = self.with_volume(volume, |volume| {
             let commit = volume.publish_main()?;
             let view = volume.view();
-            let table = volume.ref_table(&view)?;
+            let table = volume.store().ref_table(&view)?;
             let tags = table.visible.iter().filter(|it| it.0.starts_with(TAGS));
             let refs = PublishedRefs {
-                branch: volume.decided_branch()?,
+                branch: volume.pushes().decided_branch()?,
                 commit,
                 tags: tags.map(|(name, tag)| (name.clone(), tag.to)).collect(),
-                is_cut: !volume.gaps()?.points.is_empty(),
+                is_cut: !volume.removals()?.points.is_empty(),
             };
             // git reads only packs, and a tag may have arrived just now.
             volume.flush_held()?;
@@ -205,7 +205,7 @@ impl<'a> MirrorRound<'a> {
         if !missing.is_empty() {
             let objects = remote.fetch(&missing, local.commit).await?;
             let dir = objects.path().to_owned();
-            let purged = self.with_volume(volume, move |it| it.find_purged_in(&dir));
+            let purged = self.with_volume(volume, move |it| it.remover().find_purged_in(&dir));
             if let Some(blob) = purged.await? {
                 return Err(MirrorError(format!(
                     "the server's history has content that was purged (blob {blob}), so nothing \

@@ -30,8 +30,8 @@ pub(super) async fn check_against_cut(
     change: &mut MirrorChange,
 ) -> CommandResult<()> {
     let volume = service.volumes.get(&mirror.setting.volume);
-    let gaps = service.blocking(move |_| Ok(volume.and_then(|it| it.gaps().ok())));
-    if gaps.await?.is_none_or(|it| it.points.is_empty()) {
+    let removals = service.blocking(move |_| Ok(volume.and_then(|it| it.removals().ok())));
+    if removals.await?.is_none_or(|it| it.points.is_empty()) {
         return Ok(());
     }
     let deadline = Instant::now() + ROUND_WAIT;

@@ -166,12 +166,14 @@ pub(crate) fn receive_manifest(
     if (n as u64) < SMALL_PACK_BYTES {
         let parsed = incoming::parse(&small).map_err(error_text)?;
         let objects = parsed.verified(repo, &want).map_err(error_text)?;
-        volume.hold(small, objects).map_err(error_text)?;
-        volume.sync(volume.last()).map_err(error_text)?;
+        let store = volume.store();
+        store.hold(small, objects).map_err(error_text)?;
+        store.sync(store.last()).map_err(error_text)?;
     } else {
         let received =
             incoming::receive(repo, Read::chain(&small[..], response)).map_err(error_text)?;
-        let sync_journal = || volume.sync(volume.last()).map_err(io::Error::other);
+        let store = volume.store();
+        let sync_journal = || store.sync(store.last()).map_err(io::Error::other);
         received
             .admit(repo, &want, sync_journal)
             .map_err(error_text)?;
@@ -236,7 +238,10 @@ fn write_response(
             sent.map(drop).map_err(io::Error::other)
         }
         Cid::Git(id) => {
-            let is_purged = volume.check_not_purged(FileKind::File, id).is_err();
+            let is_purged = volume
+                .remover()
+                .check_not_purged(FileKind::File, id)
+                .is_err();
             let found = (!is_purged).then(|| repo.find(&id)).transpose();
             let Some(object) = found.map_err(io::Error::other)?.flatten() else {
                 return to.write_all(&[ABSENT]);

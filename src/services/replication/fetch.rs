@@ -99,10 +99,10 @@ pub(crate) async fn fetch(
     let volume = opened.map_err(|f| FetchError::Node(f.to_string()))?;
     let done = fetch_into(service, &volume, want, under_way).await;
     match &done {
-        Ok(()) => volume.set_warning("receive", None),
+        Ok(()) => volume.warnings().set("receive", None),
         Err(FetchError::Incoming(IncomingError::Objects(cause))) => {
             let peer = under_way.from.short();
-            volume.set_warning(
+            volume.warnings().set(
                 "receive",
                 Some(format!("cannot accept changes from node {peer}: {cause}")),
             );
@@ -214,8 +214,8 @@ fn store_inline_pack(
     objects
         .iter()
         .for_each(|(id, object)| arrived.insert(*id, object.clone()));
-    volume.screen_heads(&arrived, &judged.valid)?;
-    volume.hold(pack, objects)?;
+    volume.remover().screen_heads(&arrived, &judged.valid)?;
+    volume.store().hold(pack, objects)?;
     Ok(judged)
 }
 
@@ -265,7 +265,7 @@ impl PeerFetch {
         let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
         // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
         // has not received the same cuts. A request that names less gets more.
-        let nothing = (!self.volume.gaps()?.is_empty()).then(HaveSet::default);
+        let nothing = (!self.volume.removals()?.is_empty()).then(HaveSet::default);
         let mut fallbacks = have.without_seen().into_iter().chain(nothing);
         let begin = |have, uses_held_bases| {
             let terms = StreamTerms {
@@ -414,11 +414,14 @@ impl PeerFetch {
         let (volume, repo) = (&self.volume, self.volume.repo());
         self.under_way.mark_received();
         let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
-        let gaps = volume.screen_heads(&pack.layered_over(repo), &judged.valid)?;
-        let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
-        match pack.admit_around(repo, &judged.roots, &gaps.objects, held_lasts) {
+        let removals = volume
+            .remover()
+            .screen_heads(&pack.layered_over(repo), &judged.valid)?;
+        let store = volume.store();
+        let held_lasts = || store.sync(store.last()).map_err(io::Error::other);
+        match pack.admit_around(repo, &judged.roots, &removals.objects, held_lasts) {
             // Asking for more would make the peer send the history that the cut has removed.
-            Err(IncomingError::Objects(ObjectError::Missing(_))) if gaps.predates_cut => {
+            Err(IncomingError::Objects(ObjectError::Missing(_))) if removals.predates_cut => {
                 Err(FetchError::Outdated)
             }
             stored => self.admit(stored.map(|()| judged)?),

@@ -132,22 +132,22 @@ fn serve(
     let mut to = io::BufWriter::with_capacity(64 << 10, writer);
     let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
     let volume = service.volumes.get(&request.volume);
-    let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.servable_heads(&want));
+    let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.remover().servable_heads(&want));
     write_ids(&mut to, &want)?;
     // Flush now to show liveness: enumerating the missing objects can be slow.
     to.flush()?;
     let mut sent = 0;
     if let Some(volume) = volume.filter(|_| !want.is_empty()) {
-        let removals = volume.repo().removals();
+        let prunes = volume.repo().prune_count();
         let outcome = send_objects((service, peer), &volume, (&want, &request, terms), &mut to);
         let warning = match &outcome {
             // After a prune during the request, the peer asks again.
-            Err(IncomingError::Objects(cause)) if removals == volume.repo().removals() => {
+            Err(IncomingError::Objects(cause)) if prunes == volume.repo().prune_count() => {
                 Some(format!("cannot send changes to other nodes: {cause}"))
             }
             _ => None,
         };
-        volume.set_warning("send", warning);
+        volume.warnings().set("send", warning);
         sent = outcome.map_err(io::Error::other)?;
     }
     let mut writer = to.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -161,20 +161,18 @@ fn send_objects(
     (want, request, terms): (&[Oid], &ClosureRequest, Option<StreamTerms>),
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
-    let (repo, removals) = (&**volume.repo(), volume.repo().removals());
-    let withheld = volume.withheld_blobs().map_err(io::Error::other)?;
+    let (repo, prunes) = (&**volume.repo(), volume.repo().prune_count());
+    let withheld = volume
+        .remover()
+        .withheld_blobs()
+        .map_err(io::Error::other)?;
     let is_withheld = |id: &Oid| withheld.contains(id);
     let list = || exchange::list_missing(repo, volume.cache(), want, &request.have, &is_withheld);
     let Some(terms) = terms else {
         return incoming::send_listed(repo, &list()?.ids, to);
     };
     let heads: Vec<_> = want.iter().map(exchange::oid_to_bytes).collect();
-    let history = (
-        service.members.id(),
-        volume.name(),
-        removals,
-        withheld.len(),
-    );
+    let history = (service.members.id(), volume.name(), prunes, withheld.len());
     let key = postcard::to_stdvec(&(history, heads, &request.have, terms.uses_held_bases));
     let key = blake3::hash(&key.map_err(io::Error::other)?);
     let kept = (lock(&KEPT_PLANS).iter()).find_map(|it| (it.0 == key).then(|| it.1.clone()));

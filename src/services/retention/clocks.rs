@@ -109,7 +109,7 @@ fn share_skews(service: &RetentionService) {
         .values_mut()
         .for_each(|it| *it = it.saturating_mul(1000));
     for volume in service.volumes.all() {
-        volume.set_clock_skews(skews.clone());
+        volume.store().set_clock_skews(skews.clone());
     }
 }
 

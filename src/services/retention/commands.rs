@@ -18,7 +18,7 @@ use crate::control::wire::{
 use crate::model::lifetime::KeepReason;
 use crate::services::blocking::Blocking;
 use crate::services::inventory::policy::PolicySetting;
-use crate::volume::gaps::HistoryRule;
+use crate::volume::removal::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 
 /// How long a new policy waits for the gossip of members that have just connected.

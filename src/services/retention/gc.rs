@@ -24,7 +24,7 @@ impl RetentionService {
             expiry.blocked = expiry.blocked.or(refusal);
             self.remove_objects(&v).await?;
             let pruned_from =
-                (!v.gaps().map_err(CommandError::failed)?.is_empty()).then_some(before);
+                (!v.removals().map_err(CommandError::failed)?.is_empty()).then_some(before);
             let compact = move |_: &_| compact_repository(&v, begin, pruned_from, expiry);
             out.push(self.blocking(compact).await?);
         }

@@ -19,13 +19,13 @@ use crate::base::{clock, jobs};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HistoryReport;
 use crate::model::lifetime::contains;
-use crate::model::record::gaps::HistoryGaps;
 use crate::model::record::local_history::LocalHistory;
+use crate::model::record::removal::HistoryRemovals;
 use crate::services::blocking::Blocking;
 use crate::services::mirrors;
 use crate::services::mirrors::positions;
 use crate::storage::git::gc;
-use crate::volume::gaps::{CutPlan, HistoryRule};
+use crate::volume::removal::{CutPlan, HistoryRule};
 use crate::volume::{Volume, VolumeResult};
 
 /// Each cut makes every node repack, so cuts are this many times rarer than the kept period.
@@ -69,7 +69,7 @@ async fn agree_on_cut(
         let (v, rule) = (volume.clone(), rule.clone());
         let limits: Vec<_> = limits.into_iter().map(|it| it.1).collect();
         let limited = move |service: &Arc<RetentionService>| {
-            v.plan_cut_within(
+            v.plan_cut(
                 &rule,
                 now_ms,
                 &positions::list(&service.mirrors, v.name()),
@@ -94,9 +94,9 @@ async fn agree_on_cut(
 }
 
 /// Tells the user how to finish the purges that have missed versions in the local history.
-fn warn_of_unfinished_purges(volume: &Volume, gaps: &HistoryGaps) {
-    let notes = volume.local_history().unfinished_purges;
-    let unfinished = gaps.purges.iter().find(|it| notes.contains(&it.0.to));
+fn warn_of_unfinished_purges(volume: &Volume, removals: &HistoryRemovals) {
+    let notes = volume.remover().local_history().unfinished_purges;
+    let unfinished = removals.purges.iter().find(|it| notes.contains(&it.0.to));
     let warning = unfinished.map(|(_, order)| {
         format!(
             "this node keeps commits that the other nodes have cut, with versions of the purged \
@@ -104,7 +104,7 @@ fn warn_of_unfinished_purges(volume: &Volume, gaps: &HistoryGaps) {
             String::from_utf8_lossy(&order.label)
         )
     });
-    volume.set_warning("local-history", warning);
+    volume.warnings().set("local-history", warning);
 }
 
 /// Cuts and prunes until the node stops.
@@ -129,16 +129,16 @@ pub(crate) async fn run(service: Arc<RetentionService>) {
                 schedule.next_prune = failed.then(|| (Instant::now() + pause / 2, pause));
             }
         }
-        let changed = service.state.gaps_changed.notified();
+        let changed = service.state.removals_changed.notified();
         is_tick = tokio::time::timeout(TICK, changed).await.is_err();
     }
 }
 
 impl RetentionService {
     /// Wakes the task, because a volume has got a cut or a purge.
-    pub(crate) fn note_gaps(&self) {
-        self.state.has_gaps.store(true, Ordering::Relaxed);
-        self.state.gaps_changed.notify_one();
+    pub(crate) fn note_removals(&self) {
+        self.state.has_removals.store(true, Ordering::Relaxed);
+        self.state.removals_changed.notify_one();
     }
 
     async fn cut_if_due(self: &Arc<Self>, volume: &Arc<Volume>, schedule: &mut RemovalSchedule) {
@@ -189,7 +189,7 @@ impl RetentionService {
         let basis = (rule.clone(), now_ms);
         let plan = move |this: &Arc<Self>| {
             let mirrors = positions::list(&this.mirrors, v.name());
-            v.plan_cut(&rule, now_ms, &mirrors)
+            v.plan_cut(&rule, now_ms, &mirrors, &[])
                 .map_err(CommandError::failed)
         };
         let plan = self.blocking(plan).await?;
@@ -219,7 +219,7 @@ impl RetentionService {
         self: &Arc<Self>,
         volume: &Arc<Volume>,
     ) -> CommandResult<()> {
-        if !self.state.has_gaps.load(Ordering::Relaxed) {
+        if !self.state.has_removals.load(Ordering::Relaxed) {
             return Ok(());
         }
         let (_one_at_a_time, v) = (self.state.removal.lock().await, volume.clone());
@@ -233,53 +233,56 @@ impl RetentionService {
                 error.what
             ))
         });
-        let warning = removed
-            .as_ref()
-            .err()
-            .map(|error| match volume.has_applied_purges() {
-                true => error.what.clone(),
-                false => format!(
-                    "{}. Until then, git and HTTP clients must use another node",
-                    error.what
-                ),
-            });
-        volume.set_warning("prune", warning);
+        let warning =
+            removed
+                .as_ref()
+                .err()
+                .map(|error| match volume.remover().has_applied_purges() {
+                    true => error.what.clone(),
+                    false => format!(
+                        "{}. Until then, git and HTTP clients must use another node",
+                        error.what
+                    ),
+                });
+        volume.warnings().set("prune", warning);
         removed
     }
 
     async fn prune_if_needed(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let v = volume.clone();
         let inspect = move || -> VolumeResult<_> {
-            let (is_needed, gaps) = (v.needs_prune()?, v.gaps()?);
-            warn_of_unfinished_purges(&v, &gaps);
-            Ok((is_needed, gaps, v.local_history()))
+            let (is_needed, removals) = (v.needs_prune()?, v.removals()?);
+            warn_of_unfinished_purges(&v, &removals);
+            Ok((is_needed, removals, v.remover().local_history()))
         };
         let inspected = self.blocking(move |_| inspect().map_err(CommandError::failed));
-        let (is_needed, gaps, local) = inspected.await?;
+        let (is_needed, removals, local) = inspected.await?;
         let is_needed = is_needed || local.awaits_prune;
         if !is_needed && (local.is_empty() || !local_history::is_review_due(self, volume.name())) {
             return Ok(());
         }
-        let rule = match gaps.points.is_empty() {
+        let rule = match removals.points.is_empty() {
             true => None,
             false => local_history::confirmed_rule(self, volume).await,
         };
         let (v, unchanged) = (volume.clone(), (!is_needed).then_some(local));
         self.blocking(move |this| {
-            this.prune_by_rule(&v, (gaps, rule.as_ref()), unchanged)
+            this.prune_by_rule(&v, (removals, rule.as_ref()), unchanged)
                 .map_err(CommandError::failed)
         })
         .await
     }
 
-    /// Prunes for `gaps`, and spares what `rule` keeps. Does nothing if that is `unchanged`.
+    /// Prunes for `removals`, and spares what `rule` keeps. Does nothing if that is `unchanged`.
     fn prune_by_rule(
         &self,
         volume: &Arc<Volume>,
-        (gaps, rule): (Arc<HistoryGaps>, Option<&HistoryRule>),
+        (removals, rule): (Arc<HistoryRemovals>, Option<&HistoryRule>),
         unchanged: Option<LocalHistory>,
     ) -> VolumeResult<()> {
-        let spared = volume.plan_local_history(&gaps, rule, clock::now_ms())?;
+        let spared = volume
+            .remover()
+            .plan_local_history(&removals, rule, clock::now_ms())?;
         let local = &spared.history;
         if unchanged
             .is_some_and(|it| (it.commits, &it.snapshots) == (local.commits, &local.snapshots))
@@ -288,7 +291,7 @@ impl RetentionService {
         }
         self.keep.scan_now(volume)?;
         let known = self.placement.known_files(volume)?;
-        if !gaps.points.is_empty() && !known().is_empty() {
+        if !removals.points.is_empty() && !known().is_empty() {
             let slot = self.inventory.state.index(volume.name());
             let mut slot = lock(&slot);
             let mut index = std::mem::take(&mut *slot);
@@ -297,9 +300,9 @@ impl RetentionService {
             *slot = index;
         }
         let began = Instant::now();
-        if volume.prune_sparing(gaps.clone(), known, &spared)? {
+        if volume.prune(removals.clone(), known, &spared)? {
             tracing::info!(volume = %volume.name(), took = ?began.elapsed(), spared = local.commits, "pruned the repository");
-            warn_of_unfinished_purges(volume, &gaps);
+            warn_of_unfinished_purges(volume, &removals);
             self.scans.request(volume.name());
         }
         Ok(())
@@ -315,6 +318,7 @@ impl RetentionService {
             rule,
             clock::now_ms(),
             &positions::list(&self.mirrors, volume.name()),
+            &[],
         )?;
         let usage = volume.measure_history(&plan)?;
         let unneeded = gc::size(volume.repo().path())?
@@ -324,7 +328,8 @@ impl RetentionService {
             held_by: positions::report_holds(&plan.held_by),
             refs: rule.ref_patterns.clone(),
             complete_from: volume
-                .complete_from_ms(&*volume.gaps()?)
+                .remover()
+                .complete_from_ms(&*volume.removals()?)
                 .map(|ms| ms / 1000),
             commits: plan.kept_commits,
             snapshots: plan.cut.snapshots.len() as u64,

@@ -19,7 +19,7 @@ use crate::network::request::{
 };
 use crate::services::blocking::Blocking;
 use crate::services::mirrors::consent::allows_cut;
-use crate::volume::gaps::{HistoryRule, PurgeProgress};
+use crate::volume::removal::{HistoryRule, PurgeProgress};
 
 /// The purges that a node knows, each with the volume, the note and the node's progress.
 pub(crate) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;

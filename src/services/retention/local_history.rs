@@ -15,7 +15,7 @@ use crate::base::clock;
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
 use crate::volume::Volume;
-use crate::volume::gaps::HistoryRule;
+use crate::volume::removal::HistoryRule;
 
 /// This node's clock may be this far ahead of the members that confirm it.
 const CLOCK_MARGIN_MS: u64 = 300_000;

@@ -27,7 +27,7 @@ use crate::fs::history_tip;
 use crate::model::history::HistoryError;
 use crate::services::blocking::Blocking;
 use crate::volume::Volume;
-use crate::volume::gaps::{PurgePlan, PurgeProgress, PurgeSelection};
+use crate::volume::removal::{PurgePlan, PurgeProgress, PurgeSelection};
 
 /// The most versions, paths and refs in one report.
 const LISTED_MAX: usize = 200;
@@ -78,7 +78,7 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
         .hint("purge fewer files at a time")
     })?;
     let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
-    let describe = |it: &crate::volume::gaps::PurgedVersion| PurgeVersionReport {
+    let describe = |it: &crate::volume::removal::PurgedVersion| PurgeVersionReport {
         path: it.path.clone(),
         time: it.time_ms / 1000,
         blob: it.blob.to_string(),
@@ -158,10 +158,10 @@ impl RetentionService {
         });
         let mut report = planned.await?;
         if !report.dry_run {
-            let gaps = volume.gaps().map_err(CommandError::failed)?;
-            let mut notes = gaps.purges.iter().map(|it| &it.0);
+            let removals = volume.removals().map_err(CommandError::failed)?;
+            let mut notes = removals.purges.iter().map(|it| &it.0);
             let latest = notes
-                .find(|it| gaps.extended_by(it).is_none())
+                .find(|it| removals.extended_by(it).is_none())
                 .map(|it| it.to);
             self.remove_objects(&volume).await.map_err(|error| {
                 error.hint("the purge is recorded, and the node tries again; `cellfs purge` shows its progress")
@@ -269,7 +269,7 @@ impl RetentionService {
         timeout: Duration,
     ) -> Result<(), String> {
         let deadline = Instant::now() + timeout;
-        while !volume.has_applied_purges() {
+        while !volume.remover().has_applied_purges() {
             if Instant::now() >= deadline {
                 return Err(format!(
                     "volume {} is removing purged content; try again",
@@ -304,7 +304,7 @@ impl RetentionService {
             let has_failed = |name: &VolumeName| {
                 self.volumes
                     .get(name)
-                    .is_some_and(|it| it.has_warning("prune") || it.is_waiting_for_space())
+                    .is_some_and(|it| it.warnings().has("prune") || it.is_waiting_for_space())
             };
             let mut open = wanted.iter().chain(&own).filter(|it| !is_done(it));
             let Some((name, ..)) = open.next() else {

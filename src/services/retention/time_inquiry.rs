@@ -49,7 +49,8 @@ pub(super) fn serve_requests(service: &Arc<RetentionService>, table: &mut Reques
                 .volumes
                 .get(&name)
                 .zip(it.inventory.stored_history_rule(&name));
-            let expired = both.map(|(volume, rule)| volume.expired_commits(&rule, clock::now_ms()));
+            let expired =
+                both.map(|(volume, rule)| volume.remover().expired_commits(&rule, clock::now_ms()));
             expired.transpose().map_err(CommandError::failed)
         };
         service.blocking(find).await

@@ -115,7 +115,7 @@ impl VolumeService {
 
 pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
     let view = volume.view();
-    let table = volume.ref_table(&view);
+    let table = volume.store().ref_table(&view);
     VolumeSummary {
         name: volume.name().to_string(),
         default_branch: table
@@ -131,12 +131,15 @@ pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
 /// Lists the refs with conflict names in the form of file conflicts. The paths are full ref names.
 pub(crate) fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
     let view = volume.view();
-    let table = volume.ref_table(&view).map_err(CommandError::failed)?;
+    let table = volume
+        .store()
+        .ref_table(&view)
+        .map_err(CommandError::failed)?;
     let mut authors = BTreeMap::new();
     let mut version = |name: &str, stamp: Stamp| {
         let author = authors
             .entry(stamp.branch)
-            .or_insert_with(|| volume.author_of(&view, stamp));
+            .or_insert_with(|| volume.store().author_of(&view, stamp));
         VersionReport {
             path: VolumePath::new(name.as_bytes()).unwrap_or_default(),
             kind: if name.starts_with(TAGS) {

@@ -342,13 +342,13 @@ impl LargeFileIndex {
         manifest::write(chunked_file, &mut put).map_err(VolumeError::Objects)?;
         let volume = &*self.volume;
         if bytes > JOURNALED_COMMIT_BYTES_MAX {
-            chain::flush(volume, objects)?;
+            chain::flush(volume.store(), objects)?;
         } else {
             if !objects.is_empty() {
                 let pack = pack::encode(&objects).map_err(failed("store a manifest"))?;
-                volume.hold(pack, objects)?;
+                volume.store().hold(pack, objects)?;
             }
-            volume.sync(volume.last())?;
+            volume.store().sync(volume.store().last())?;
         }
         head.ok_or_else(|| failed("store a manifest")(io::Error::other("it has no head")))
     }

@@ -10,8 +10,8 @@ use crate::control::wire::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 use crate::fs::history_tip;
 use crate::model::history::HistoryResult;
 use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
+use crate::volume::LocalEntry;
 use crate::volume::Volume;
-use crate::volume::local::LocalEntry;
 
 /// The most paths in an answer.
 const PATHS_MAX: usize = 200;

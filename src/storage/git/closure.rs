@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet, VecDequ
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
 use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
-use super::objects::{GappedStore, GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use super::objects::{CutStore, GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 use crate::base::id::Oid;
 
 /// The trees of the peer with which a commit that has lost a parent is compared.
@@ -177,10 +177,10 @@ pub fn missing(
     want: &[Oid],
     have: &[Oid],
 ) -> Result<Vec<Oid>, ObjectError> {
-    missing_around(objs, want, have, &ObjectGaps::default())
+    missing_around(objs, want, have, &RemovedObjects::default())
 }
 
-/// Like [`missing`], for a history with gaps. Lists purged blobs whether or not they are stored.
+/// Like [`missing`], for a history with removals. Lists purged blobs whether or not they are stored.
 ///
 /// # Errors
 /// See [`missing`].
@@ -188,9 +188,9 @@ pub fn missing_around(
     objs: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
-    gaps: &ObjectGaps,
+    removed: &RemovedObjects,
 ) -> Result<Vec<Oid>, ObjectError> {
-    missing_with_predecessors(objs, want, have, gaps).map(|it| it.ids)
+    missing_with_predecessors(objs, want, have, removed).map(|it| it.ids)
 }
 
 /// The objects that a peer lacks.
@@ -212,9 +212,9 @@ pub fn missing_with_predecessors(
     objs: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
-    gaps: &ObjectGaps,
+    removed: &RemovedObjects,
 ) -> Result<MissingObjects, ObjectError> {
-    let objs: &dyn ObjectStore = &GappedStore { objs, gaps };
+    let objs: &dyn ObjectStore = &CutStore { objs, removed };
     let mut walk = MissingCommitWalk {
         objs,
         links: HashMap::new(),
@@ -282,7 +282,7 @@ pub fn missing_with_predecessors(
     all.extend(commits);
     let old = trees.old;
     // A tree of the peer does not prove that the peer has a purged blob.
-    let is_new = |id: &Oid| !old.contains(id) || gaps.blobs.contains(id);
+    let is_new = |id: &Oid| !old.contains(id) || removed.blobs.contains(id);
     all.extend(trees.listed.into_iter().filter(is_new));
     let mut once = HashSet::new();
     all.retain(|id| once.insert(*id));
@@ -460,10 +460,10 @@ pub fn verify(
     want: &[Oid],
     new: &BTreeSet<Oid>,
 ) -> Result<(), ObjectError> {
-    verify_around(objs, held, want, new, &ObjectGaps::default()).map(drop)
+    verify_around(objs, held, want, new, &RemovedObjects::default()).map(drop)
 }
 
-/// Like [`verify`], but excuses the given gaps. Returns the new commits that lack a parent.
+/// Like [`verify`], but excuses the `removed` objects. Returns the new commits that lack a parent.
 ///
 /// # Errors
 /// See [`verify`].
@@ -472,7 +472,7 @@ pub fn verify_around(
     held: &dyn ObjectStore,
     want: &[Oid],
     new: &BTreeSet<Oid>,
-    gaps: &ObjectGaps,
+    removed: &RemovedObjects,
 ) -> Result<BTreeSet<Oid>, ObjectError> {
     let mut shallow = BTreeSet::new();
     let roots = new.iter().chain(want);
@@ -483,7 +483,7 @@ pub fn verify_around(
             continue;
         }
         if !new.contains(&id) {
-            if held.has(&id)? || expected == Some(ObjectKind::Blob) && gaps.blobs.contains(&id) {
+            if held.has(&id)? || expected == Some(ObjectKind::Blob) && removed.blobs.contains(&id) {
                 continue;
             }
             return Err(ObjectError::Missing(id));
@@ -506,7 +506,7 @@ pub fn verify_around(
                 let l = read_links(objs, &id)?;
                 stack.push((l.tree, Some(ObjectKind::Tree)));
                 for parent in l.parents {
-                    if gaps.edges.contains(&(id, parent))
+                    if removed.edges.contains(&(id, parent))
                         && !new.contains(&parent)
                         && !held.has(&parent)?
                     {

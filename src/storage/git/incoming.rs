@@ -15,7 +15,9 @@ use flate2::{Decompress, FlushDecompress, Status};
 pub use self::builder::QuarantineBuilder;
 use super::check;
 use super::closure::{self, MissingObjects, verify};
-use super::objects::{GitObject, MemoryStore, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use super::objects::{
+    GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
+};
 pub use super::pack::SharedRange;
 use super::pack::{PackWriter, WrittenPack, write_entry_header};
 use super::repo::BareRepo;
@@ -443,10 +445,10 @@ impl QuarantinedPack {
         want: &[Oid],
         sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
-        self.admit_around(repo, want, &ObjectGaps::default(), sync_existing)
+        self.admit_around(repo, want, &RemovedObjects::default(), sync_existing)
     }
 
-    /// Like [`Self::admit`], for a history with gaps.
+    /// Like [`Self::admit`], for a history with removals.
     ///
     /// # Errors
     /// See [`Self::admit`].
@@ -454,11 +456,11 @@ impl QuarantinedPack {
         self,
         repo: &BareRepo,
         want: &[Oid],
-        gaps: &ObjectGaps,
+        removed: &RemovedObjects,
         sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
         let with = self.layered_over(repo);
-        let shallow = closure::verify_around(&with, repo, want, &self.ids, gaps)?;
+        let shallow = closure::verify_around(&with, repo, want, &self.ids, removed)?;
         sync_existing()?;
         repo.add_shallow(shallow)?;
         repo.install(self.pack.index_and_sync()?)?;
@@ -521,7 +523,7 @@ pub fn send(
     have: &[Oid],
     to: &mut dyn io::Write,
 ) -> Result<u32, IncomingError> {
-    let objects = list_to_send(held, want, have, &ObjectGaps::default(), &|_| false)?;
+    let objects = list_to_send(held, want, have, &RemovedObjects::default(), &|_| false)?;
     send_listed(held, &objects.ids, to)
 }
 
@@ -534,13 +536,13 @@ pub fn list_to_send(
     held: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
-    gaps: &ObjectGaps,
+    removed: &RemovedObjects,
     is_withheld: &dyn Fn(&Oid) -> bool,
 ) -> Result<MissingObjects, IncomingError> {
-    let mut objects = closure::missing_with_predecessors(held, want, have, gaps)?;
-    let is_erased = |id: &Oid| gaps.blobs.contains(id) && matches!(held.has(id), Ok(false));
+    let mut objects = closure::missing_with_predecessors(held, want, have, removed)?;
+    let is_erased = |id: &Oid| removed.blobs.contains(id) && matches!(held.has(id), Ok(false));
     objects.ids.retain(|id| !is_erased(id) && !is_withheld(id));
-    (objects.predecessors).retain(|_, id| !gaps.blobs.contains(id) && !is_withheld(id));
+    (objects.predecessors).retain(|_, id| !removed.blobs.contains(id) && !is_withheld(id));
     Ok(objects)
 }
 

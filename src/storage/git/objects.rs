@@ -1,12 +1,12 @@
 //! The interface to git object storage, with in-memory implementations.
 
-mod gaps;
+mod removal;
 
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
 
-pub use gaps::{GappedStore, ObjectGaps, RedactedStore};
 pub use gix::object::Kind as ObjectKind;
+pub use removal::{CutStore, RedactedStore, RemovedObjects};
 
 use crate::base::id::Oid;
 

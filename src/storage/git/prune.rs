@@ -13,7 +13,7 @@ use std::sync::MutexGuard;
 
 use super::gc::install;
 use super::repack::{discard_partial_packs, git, run_at_low_priority, stdout_or_error};
-use super::repo::{BareRepo, RemovalPermit};
+use super::repo::{BareRepo, PrunePermit};
 use crate::base::durable;
 use crate::base::id::Oid;
 
@@ -125,7 +125,7 @@ impl KeptPacks {
         &self,
         repo: &BareRepo,
         shallow: HashSet<Oid>,
-        _: &RemovalPermit,
+        _: &PrunePermit,
     ) -> io::Result<()> {
         let objects = repo.path().join("objects");
         let mut doomed = String::from("info/commit-graph\n");
@@ -200,7 +200,7 @@ mod tests {
         list.push(&ids[0], b"a name\nwith a break");
         assert!((1..100).contains(&list.disk_bytes(&repo).unwrap()));
         packs.add(&repo, &list, false).unwrap();
-        let permit = repo.permit_removal(Duration::ZERO).unwrap();
+        let permit = repo.permit_prune(Duration::ZERO).unwrap();
         packs.remove_others(&repo, HashSet::new(), &permit).unwrap();
         for repo in [&repo, &BareRepo::open(repo.path()).unwrap()] {
             assert_eq!(ids.map(|id| repo.has(&id).unwrap()), [true, false, false]);
@@ -212,9 +212,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (repo, ids) = repo_with_blobs(dir.path());
         let runs = std::cell::Cell::new(0);
-        let result = repo.read_across_removals(|| {
+        let result = repo.read_across_prunes(|| {
             if runs.replace(runs.get() + 1) == 0 {
-                let permit = repo.permit_removal(Duration::ZERO).unwrap();
+                let permit = repo.permit_prune(Duration::ZERO).unwrap();
                 let removed = KeptPacks::default().remove_others(&repo, HashSet::new(), &permit);
                 removed.unwrap();
             }

@@ -22,14 +22,14 @@ use crate::base::durable;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
 
-mod gaps;
 mod leases;
 mod prefix;
 mod ref_files;
+mod removal;
 mod times;
 
-pub use gaps::StoredHistory;
-pub use leases::{ObjectLease, RemovalPermit};
+pub use leases::{ObjectLease, PrunePermit};
+pub use removal::StoredHistory;
 
 type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
@@ -61,10 +61,10 @@ pub struct BareRepo {
     packing: Mutex<()>,
     /// Write-locked while packs are replaced. A lookup missing during a replacement is retried.
     replacing: RwLock<()>,
-    gaps: gaps::RepoGaps,
+    removed: removal::RepoRemovals,
     times: times::RepoTimes,
     leases: Arc<leases::LeaseTable>,
-    removals: AtomicU64,
+    prune_count: AtomicU64,
     pub(super) rewrites: Mutex<super::repack::RewriteCount>,
     pub(super) damage: super::repair::DamageAlarm,
     /// Reads the packs in place of gix; see [`Self::open_for_salvage`].
@@ -175,10 +175,10 @@ impl BareRepo {
             flushing: Mutex::default(),
             packing: Mutex::default(),
             replacing: RwLock::default(),
-            gaps: gaps::RepoGaps::load(path)?,
+            removed: removal::RepoRemovals::load(path)?,
             times: times::RepoTimes::load(path),
             leases: Arc::default(),
-            removals: AtomicU64::new(0),
+            prune_count: AtomicU64::new(0),
             rewrites: Mutex::default(),
             damage: Default::default(),
             salvager,
@@ -274,28 +274,28 @@ impl BareRepo {
         done
     }
 
-    /// Empties the cache of decoded objects at the start and the end of a removal.
+    /// Empties the cache of decoded objects at the start and the end of a prune.
     pub(super) fn forget_removed_objects(&self) {
         let mut recent = lock(&self.recent);
         *recent = BytesLru::new(CACHED_BYTES_MAX);
-        self.removals.fetch_add(1, Ordering::SeqCst);
+        self.prune_count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Returns a count that rises with each removal of objects, and outdates caches of the history.
+    /// Returns a count that rises with each prune, and outdates caches of the history.
     #[must_use]
-    pub fn removals(&self) -> u64 {
-        self.removals.load(Ordering::SeqCst)
+    pub fn prune_count(&self) -> u64 {
+        self.prune_count.load(Ordering::SeqCst)
     }
 
-    /// Runs a read that holds no lease, and starts it again if a removal made it fail: a walk can
+    /// Runs a read that holds no lease, and starts it again if a prune made it fail: a walk can
     /// be below a new cut when the commits there go.
     ///
     /// # Errors
-    /// Returns the error of a run that no removal overlapped.
-    pub fn read_across_removals<T, E>(&self, read: impl Fn() -> Result<T, E>) -> Result<T, E> {
+    /// Returns the error of a run that no prune overlapped.
+    pub fn read_across_prunes<T, E>(&self, read: impl Fn() -> Result<T, E>) -> Result<T, E> {
         loop {
-            let (before, result) = (self.removals(), read());
-            if result.is_ok() || self.removals() == before {
+            let (before, result) = (self.prune_count(), read());
+            if result.is_ok() || self.prune_count() == before {
                 return result;
             }
         }
@@ -357,15 +357,21 @@ impl BareRepo {
         Ok(())
     }
 
-    /// Caches an object that was read when [`Self::removals`] returned `removals`.
-    fn cache_object(&self, id: &Oid, kind: ObjectKind, data: Vec<u8>, removals: u64) -> GitObject {
+    /// Caches an object that was read when [`Self::prune_count`] returned `prune_count`.
+    fn cache_object(
+        &self,
+        id: &Oid,
+        kind: ObjectKind,
+        data: Vec<u8>,
+        prune_count: u64,
+    ) -> GitObject {
         let o = GitObject {
             kind,
             data: Arc::new(data),
         };
         if o.data.len() <= CACHED_OBJECT_BYTES_MAX
             && let Ok(mut r) = self.recent.lock()
-            && removals == self.removals()
+            && prune_count == self.prune_count()
         {
             r.put(*id, o.clone(), o.data.len() + CACHE_ENTRY_OVERHEAD);
         }
@@ -507,11 +513,11 @@ impl BareRepo {
                 found => Ok(found),
             };
         }
-        let removals = self.removals();
+        let prune_count = self.prune_count();
         if let Some((file, at)) = self.find_unscanned(id) {
             let (kind, data) =
                 read_entry(&file, at).map_err(|e| store_error("reading an object")(e.into()))?;
-            return Ok(Some(self.cache_object(id, kind, data, removals)));
+            return Ok(Some(self.cache_object(id, kind, data, prune_count)));
         }
         let mut buf = Vec::new();
         let found = self.search_packs(|h| {
@@ -524,7 +530,7 @@ impl BareRepo {
         let Some(kind) = found else {
             return self.check_missing(id).map(|()| None);
         };
-        Ok(Some(self.cache_object(id, kind, buf, removals)))
+        Ok(Some(self.cache_object(id, kind, buf, prune_count)))
     }
 }
 
@@ -540,7 +546,7 @@ impl ObjectStore for BareRepo {
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
         // A parent behind a cut can be stored as this node's local history.
         self.is_shallow(child)
-            && (self.declared_gaps().edges.contains(&(*child, *parent))
+            && (self.declared_removed().edges.contains(&(*child, *parent))
                 || matches!(self.has(parent), Ok(false)))
     }
 

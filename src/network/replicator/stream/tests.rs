@@ -7,7 +7,7 @@ use super::*;
 use crate::base::id::NodeId;
 use crate::network::replicator::exchange::HaveSet;
 use crate::storage::git::incoming;
-use crate::storage::git::objects::{ObjectGaps, ObjectKind};
+use crate::storage::git::objects::{ObjectKind, RemovedObjects};
 
 struct TwoRepos {
     _dir: tempfile::TempDir,
@@ -48,8 +48,8 @@ impl TwoRepos {
     }
 
     fn plan(&self, want: usize, have: &[Oid], uses_held_bases: bool) -> SendPlan {
-        let (want, gaps) = ([self.commits[want]], ObjectGaps::default());
-        let missing = incoming::list_to_send(&self.sender, &want, have, &gaps, &|_| false);
+        let (want, removed) = ([self.commits[want]], RemovedObjects::default());
+        let missing = incoming::list_to_send(&self.sender, &want, have, &removed, &|_| false);
         SendPlan::new(&self.sender, &missing.unwrap(), uses_held_bases)
     }
 

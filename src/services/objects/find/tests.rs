@@ -5,6 +5,7 @@ use crate::base::limit::VOLUME_NAME_BYTES_MAX;
 use crate::storage::chunk::manifest::ManifestNodeKind;
 use crate::storage::chunk::{ChunkId, ChunkRef, ChunkedFile};
 use crate::storage::git::objects::MemoryStore;
+use crate::volume::VolumeStart;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener};
 
@@ -24,6 +25,8 @@ fn open(dir: &std::path::Path) -> Arc<Volume> {
         "cell".parse().unwrap(),
         who,
         Arc::new(NullFindListener),
+        u64::MAX,
+        VolumeStart::Recover,
     )
     .unwrap()
 }

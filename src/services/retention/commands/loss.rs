@@ -10,12 +10,12 @@ use crate::base::clock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::PolicyLoss;
 use crate::model::lifetime::KeepReason;
-use crate::model::record::gaps::KeptSnapshot;
+use crate::model::record::removal::KeptSnapshot;
 use crate::services::inventory::policy::PolicySetting;
 use crate::services::retention::RetentionService;
 use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
-use crate::volume::gaps::HistoryRule;
+use crate::volume::removal::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 
 /// Compares a new policy with the stored one.
@@ -66,11 +66,19 @@ fn add_history(
     loss: &mut PolicyLoss,
 ) -> VolumeResult<()> {
     let now_ms = clock::now_ms();
-    let plan_for = |rule: &HistoryRule| volume.plan_cut(rule, now_ms, &[]);
+    let plan_for = |rule: &HistoryRule| volume.plan_cut(rule, now_ms, &[], &[]);
     let plan = plan_for(new)?;
     let (expired_before, kept_before) = match old.map(plan_for).transpose()? {
         Some(plan) => (plan.expired_commits, plan.cut.snapshots),
-        None => (0, volume.gaps()?.snapshots().into_iter().cloned().collect()),
+        None => (
+            0,
+            volume
+                .removals()?
+                .snapshots()
+                .into_iter()
+                .cloned()
+                .collect(),
+        ),
     };
     loss.commits = plan.expired_commits.saturating_sub(expired_before);
     let point_ms =

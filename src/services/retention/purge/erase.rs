@@ -10,8 +10,8 @@ use super::small_objects;
 use super::small_objects::ObjectSearch;
 use crate::base::id::Oid;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::model::record::gaps::PurgeOrder;
 use crate::model::record::refs::RefValue;
+use crate::model::record::removal::PurgeOrder;
 use crate::services::inventory::kinds::ContentKind;
 use crate::services::objects::catalog::ObjectFate;
 use crate::services::retention::RetentionService;
@@ -47,7 +47,7 @@ fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
         | ContentKind::Purged => {}
     }
     for head in &content.heads {
-        if volume.has_pointer_to(*head)? {
+        if volume.remover().has_pointer_to(*head)? {
             return Ok(true);
         }
     }
@@ -75,8 +75,10 @@ pub(crate) fn note_deleted_objects(
     volume: &Volume,
 ) -> VolumeResult<bool> {
     let mut is_due = false;
-    for (note, order) in &volume.gaps()?.purges {
-        is_due |= volume.expect_erasure(note.to, receipt(service, volume, note.to, order));
+    for (note, order) in &volume.removals()?.purges {
+        is_due |= volume
+            .remover()
+            .expect_erasure(note.to, receipt(service, volume, note.to, order));
     }
     Ok(is_due)
 }
@@ -85,19 +87,20 @@ pub(crate) fn note_deleted_objects(
 pub(crate) fn run(service: &Arc<RetentionService>, volume: &Arc<Volume>) -> CommandResult<()> {
     note_deleted_objects(service, volume).map_err(CommandError::failed)?;
     let due = volume
+        .remover()
         .large_files_to_erase()
         .map_err(CommandError::failed)?;
     let mut due: BTreeMap<Oid, Vec<Sha256>> = due.into_iter().collect();
-    let gaps = volume.gaps().map_err(CommandError::failed)?;
-    if volume.has_applied_purges() {
-        let objects = small_objects::find(service, volume, &gaps, ObjectSearch::KnownObjects);
+    let removals = volume.removals().map_err(CommandError::failed)?;
+    if volume.remover().has_applied_purges() {
+        let objects = small_objects::find(service, volume, &removals, ObjectSearch::KnownObjects);
         let objects = objects.map_err(CommandError::failed)?;
         for object in objects.iter().filter(|it| it.is_deleted) {
             due.entry(object.purge).or_default().push(object.sha256);
         }
     }
     for (note, files) in due {
-        if let Some((note, order)) = gaps.purges.iter().find(|it| it.0.to == note) {
+        if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
             erase_for(service, volume, (note, order), files)?;
         }
     }
@@ -129,9 +132,9 @@ fn erase_for(
     let erase = move || -> VolumeResult<()> {
         if let Some(scope) = &purge.scope {
             files.extend(
-                service
-                    .inventory
-                    .with_version_index(volume, |it| volume.cut_off_versions(it, scope))?,
+                service.inventory.with_version_index(volume, |it| {
+                    volume.remover().cut_off_versions(it, scope)
+                })?,
             );
         }
         let mut doomed = BTreeSet::new();
@@ -166,9 +169,9 @@ fn erase_for(
             volume.chunks()?.partial.clear()?;
         }
         if receipt != note.to {
-            volume.mark_erased(receipt)?;
+            volume.remover().mark_erased(receipt)?;
         }
-        volume.mark_erased(note.to)
+        volume.remover().mark_erased(note.to)
     };
     erase().map_err(CommandError::failed)
 }

@@ -16,14 +16,14 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
-use crate::model::record::gaps::HistoryGaps;
-use crate::model::record::gaps::findings::{UnlistedFate, UnlistedVersion};
+use crate::model::record::removal::HistoryRemovals;
+use crate::model::record::removal::findings::{UnlistedFate, UnlistedVersion};
 use crate::network::replicator::exchange::oid_to_bytes;
 use crate::services::blocking::Blocking;
 use crate::services::retention::RetentionService;
 use crate::services::retention::inquiry::PurgeList;
 use crate::storage::chunk::Sha256;
-use crate::volume::gaps::PurgeProgress;
+use crate::volume::removal::PurgeProgress;
 use crate::volume::{Volume, VolumeResult};
 
 /// How long the command waits for members on which only open or large files remain.
@@ -65,12 +65,12 @@ impl UnlistedContent {
 fn find_unlisted(
     service: &RetentionService,
     volume: &Volume,
-    (gaps, small_objects): (&HistoryGaps, &[PurgedObject]),
+    (removals, small_objects): (&HistoryRemovals, &[PurgedObject]),
     purge: Oid,
 ) -> Vec<UnlistedContent> {
-    let versions = gaps
+    let versions = removals
         .kept_versions()
-        .chain(gaps.unlisted(UnlistedFate::Removed));
+        .chain(removals.unlisted(UnlistedFate::Removed));
     let versions = versions.filter(|it| it.2.purge == purge);
     let mut all: Vec<_> = versions
         .map(|(_, name, version)| UnlistedContent {
@@ -79,8 +79,8 @@ fn find_unlisted(
             node: Some(name.to_owned()),
         })
         .collect();
-    let (notes, mut hashes) = (gaps.with_extensions(purge), HashSet::new());
-    let orders = gaps.purges.iter().filter(|it| notes.contains(&it.0.to));
+    let (notes, mut hashes) = (removals.with_extensions(purge), HashSet::new());
+    let orders = removals.purges.iter().filter(|it| notes.contains(&it.0.to));
     // The oldest note comes first, so that an extension does not change the blob of an object.
     let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
         let bytes = erase::object_len(service, volume, &Sha256(*sha256))?;
@@ -103,7 +103,7 @@ fn find_unlisted(
             });
         }
     }
-    let accepted = gaps.accepted_versions(purge);
+    let accepted = removals.accepted_versions(purge);
     for it in &mut all {
         if it.is_held() && accepted.contains(&(it.version.path.as_slice(), it.version.blob)) {
             it.version.fate = UnlistedFate::Accepted;
@@ -124,9 +124,9 @@ pub(crate) fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> P
 /// Returns how far this node is with deleting the content of each note. Blocking.
 fn on_disk(service: &RetentionService, volume: &Volume) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
     if erase::note_deleted_objects(service, volume)? {
-        service.note_gaps();
+        service.note_removals();
     }
-    volume.purge_progress()
+    volume.remover().purge_progress()
 }
 
 /// Like [`on_disk`], for all volumes.
@@ -146,26 +146,26 @@ pub(in crate::services::retention) fn overall(
     service: &RetentionService,
     volume: &Arc<Volume>,
 ) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-    let (notes, gaps) = (on_disk(service, volume)?, volume.gaps()?);
-    let objects = small_objects::find(service, volume, &gaps, ObjectSearch::Complete)?;
+    let (notes, removals) = (on_disk(service, volume)?, volume.removals()?);
+    let objects = small_objects::find(service, volume, &removals, ObjectSearch::Complete)?;
     if objects.iter().any(|it| it.is_deleted) {
-        service.note_gaps();
+        service.note_removals();
     }
     let of_part = |part: Oid| {
         let found = notes.iter().find(|it| it.0 == part);
         found.map_or(PurgeProgress::Pending, |it| it.1)
     };
     let combine = |&(note, own): &(Oid, PurgeProgress)| {
-        let mut purges = gaps.purges.iter();
-        if purges.any(|it| it.0.to == note && gaps.extended_by(&it.0).is_some()) {
+        let mut purges = removals.purges.iter();
+        if purges.any(|it| it.0.to == note && removals.extended_by(&it.0).is_some()) {
             return (note, own);
         }
-        let mut least = gaps
+        let mut least = removals
             .parts_of(note)
             .into_iter()
             .map(of_part)
             .fold(own, Ord::min);
-        if find_unlisted(service, volume, (&gaps, &objects), note)
+        if find_unlisted(service, volume, (&removals, &objects), note)
             .iter()
             .any(UnlistedContent::is_held)
             || objects.iter().any(|it| it.purge == note && it.is_deleted)
@@ -183,14 +183,15 @@ pub(crate) fn accept(
     volume: &Arc<Volume>,
     path: &VolumePath,
 ) -> CommandResult<Vec<Oid>> {
-    let gaps = volume.gaps().map_err(CommandError::failed)?;
-    let objects = small_objects::find(service, volume, &gaps, ObjectSearch::Complete);
+    let removals = volume.removals().map_err(CommandError::failed)?;
+    let objects = small_objects::find(service, volume, &removals, ObjectSearch::Complete);
     let objects = objects.map_err(CommandError::failed)?;
     let mut versions = BTreeSet::new();
-    for (note, order) in &gaps.purges {
+    for (note, order) in &removals.purges {
         let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
-        if is_named && gaps.extended_by(note).is_none() {
-            let unlisted = find_unlisted(service, volume, (&gaps, &objects), note.to).into_iter();
+        if is_named && removals.extended_by(note).is_none() {
+            let unlisted =
+                find_unlisted(service, volume, (&removals, &objects), note.to).into_iter();
             versions.extend(
                 unlisted
                     .filter(UnlistedContent::is_held)
@@ -259,11 +260,14 @@ pub(crate) async fn list(
     answers.push((node.members.id(), Some(node.own_purges().await?)));
     let (volume, awaited) = (volume.clone(), awaited.to_vec());
     let describe = move |node: &Arc<RetentionService>| {
-        let (name, gaps) = (volume.name(), volume.gaps().map_err(CommandError::failed)?);
-        let objects = small_objects::find(node, &volume, &gaps, ObjectSearch::Complete);
+        let (name, removals) = (
+            volume.name(),
+            volume.removals().map_err(CommandError::failed)?,
+        );
+        let objects = small_objects::find(node, &volume, &removals, ObjectSearch::Complete);
         let objects = objects.map_err(CommandError::failed)?;
         // A note that has yet to arrive may extend any purge.
-        let known: HashSet<_> = gaps
+        let known: HashSet<_> = removals
             .purges
             .iter()
             .map(|it| oid_to_bytes(&it.0.to))
@@ -273,17 +277,17 @@ pub(crate) async fn list(
         let mut members = node.members.current();
         members.retain(|it| !unaffected.contains(&it.node));
         let (mut purges, mut room) = (Vec::new(), NAMED_MAX);
-        for (note, order) in &gaps.purges {
+        for (note, order) in &removals.purges {
             let is_wanted = awaited.is_empty() || awaited.contains(&note.to);
-            if !is_wanted || gaps.extended_by(note).is_some() {
+            if !is_wanted || removals.extended_by(note).is_some() {
                 continue;
             }
-            let unlisted = find_unlisted(node, &volume, (&gaps, &objects), note.to);
+            let unlisted = find_unlisted(node, &volume, (&removals, &objects), note.to);
             let is_held = unlisted.iter().any(UnlistedContent::is_held);
             if purges.len() >= LISTED_MAX && !is_held {
                 continue;
             }
-            let parts = gaps.parts_of(note.to);
+            let parts = removals.parts_of(note.to);
             let state_of = |member: NodeId| {
                 let list = answers.iter().find(|it| it.0 == member)?.1.as_ref()?;
                 let least = parts

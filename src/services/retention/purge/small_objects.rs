@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
 use crate::base::sync::lock;
-use crate::model::record::gaps::{HistoryGaps, PurgeOrder};
 use crate::model::record::refs::RefValue;
+use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::network::feed::FeedCursor;
 use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::services::retention::RetentionService;
@@ -43,8 +43,12 @@ pub(crate) enum ObjectSearch {
 }
 
 /// Returns the blobs for which a purge has no SHA-256.
-fn blobs_without_hash(gaps: &HistoryGaps, note: &RefValue, order: &PurgeOrder) -> HashSet<Oid> {
-    if gaps.findings_beside(note).is_some() {
+fn blobs_without_hash(
+    removals: &HistoryRemovals,
+    note: &RefValue,
+    order: &PurgeOrder,
+) -> HashSet<Oid> {
+    if removals.findings_beside(note).is_some() {
         return HashSet::new();
     }
     let hashed: HashSet<Oid> = order.large.iter().map(|it| Oid::from(it.1)).collect();
@@ -83,12 +87,12 @@ fn blob_id(
 pub(crate) fn find(
     service: &RetentionService,
     volume: &Arc<Volume>,
-    gaps: &HistoryGaps,
+    removals: &HistoryRemovals,
     search: ObjectSearch,
 ) -> VolumeResult<Vec<PurgedObject>> {
     let mut purges_by_blob: HashMap<Oid, Vec<Oid>> = HashMap::new();
-    for (note, order) in &gaps.purges {
-        for blob in blobs_without_hash(gaps, note, order) {
+    for (note, order) in &removals.purges {
+        for blob in blobs_without_hash(removals, note, order) {
             purges_by_blob.entry(blob).or_default().push(note.to);
         }
     }

@@ -11,6 +11,7 @@ use testkit::fresh_noise;
 use super::*;
 use crate::base::id::{NodeId, VolumeName};
 use crate::storage::chunk::cut;
+use crate::volume::VolumeStart;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener};
 
@@ -30,6 +31,8 @@ fn open(dir: &Path) -> Arc<LargeFileIndex> {
         "cell".parse().unwrap(),
         who,
         Arc::new(NullIndexListener),
+        u64::MAX,
+        VolumeStart::Recover,
     )
     .unwrap();
     Arc::new(LargeFileIndex::open(volume).unwrap())

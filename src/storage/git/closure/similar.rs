@@ -102,7 +102,7 @@ fn find_base(repo: &BareRepo, file: &SavedFile, len: u64) -> Option<Oid> {
 mod tests {
     use super::*;
     use crate::storage::git::closure::missing_with_predecessors;
-    use crate::storage::git::objects::{ObjectGaps, id_of};
+    use crate::storage::git::objects::{RemovedObjects, id_of};
 
     /// Commits each state of a directory. Returns the base found for the last entry of the last state.
     fn base_after(states: &[&[(&str, &[u8])]]) -> Option<Oid> {
@@ -128,7 +128,8 @@ mod tests {
             commits.push(put(ObjectKind::Commit, text.into()));
         }
         let (have, want) = commits.split_at(commits.len() - 1);
-        let missing = missing_with_predecessors(&repo, want, have, &ObjectGaps::default()).unwrap();
+        let missing =
+            missing_with_predecessors(&repo, want, have, &RemovedObjects::default()).unwrap();
         let saved = id_of(ObjectKind::Blob, states.last()?.last()?.1);
         find_similar(&repo, &missing).remove(&saved)
     }

@@ -1,7 +1,7 @@
 //! Keeps the removal of objects apart from work that builds on objects which no head reaches yet.
 //!
 //! A fetch, push or upload holds a lease from its first look at the repository until a head or an
-//! index names the result. The volume's worker needs no lease, because removals run on the worker.
+//! index names the result. The volume's worker needs no lease, because prunes run on the worker.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct ObjectLease(Arc<LeaseTable>);
 
 /// No lease exists or starts while a permit lives.
 #[derive(Debug)]
-pub struct RemovalPermit(Arc<LeaseTable>);
+pub struct PrunePermit(Arc<LeaseTable>);
 
 impl Drop for ObjectLease {
     fn drop(&mut self) {
@@ -36,7 +36,7 @@ impl Drop for ObjectLease {
     }
 }
 
-impl Drop for RemovalPermit {
+impl Drop for PrunePermit {
     fn drop(&mut self) {
         lock(&self.0.counts).is_excluded = false;
         self.0.changed.notify_all();
@@ -55,12 +55,12 @@ impl BareRepo {
 
     /// Holds new leases back and waits for the running ones. Returns `None` after `timeout`.
     #[must_use]
-    pub fn permit_removal(&self, timeout: Duration) -> Option<RemovalPermit> {
+    pub fn permit_prune(&self, timeout: Duration) -> Option<PrunePermit> {
         let table = &self.leases;
         if std::mem::replace(&mut lock(&table.counts).is_excluded, true) {
             return None;
         }
-        let permit = RemovalPermit(table.clone());
+        let permit = PrunePermit(table.clone());
         let wait =
             (table.changed).wait_timeout_while(lock(&table.counts), timeout, |it| it.leases > 0);
         let leases = wait.unwrap_or_else(PoisonError::into_inner).0.leases;
@@ -77,10 +77,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         let lease = repo.lease();
-        assert!(repo.permit_removal(Duration::ZERO).is_none());
+        assert!(repo.permit_prune(Duration::ZERO).is_none());
         drop((lease, repo.lease()));
-        let permit = repo.permit_removal(Duration::ZERO).unwrap();
-        assert!(repo.permit_removal(Duration::ZERO).is_none());
+        let permit = repo.permit_prune(Duration::ZERO).unwrap();
+        assert!(repo.permit_prune(Duration::ZERO).is_none());
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| repo.lease());
             std::thread::sleep(Duration::from_millis(20));

@@ -1,4 +1,4 @@
-//! What a repository knows of its own gaps: git's `shallow` file, and the purged blobs.
+//! What a repository knows of cuts and purges: git's `shallow` file, and the purged blobs.
 //!
 //! Invariant: a commit is durably listed as shallow before it is stored without a parent, and
 //! before a parent is removed.
@@ -12,19 +12,21 @@ use super::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::storage::git::objects::{GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{
+    GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
+};
 
 const SHALLOW_FILE: &str = "shallow";
 
 #[derive(Debug)]
-pub(super) struct RepoGaps {
+pub(super) struct RepoRemovals {
     shallow: RwLock<HashSet<Oid>>,
     /// Held while the `shallow` file is written.
     writing: Mutex<()>,
-    declared: RwLock<Arc<ObjectGaps>>,
+    declared: RwLock<Arc<RemovedObjects>>,
 }
 
-impl RepoGaps {
+impl RepoRemovals {
     pub(super) fn load(repo: &Path) -> io::Result<Self> {
         let text = match std::fs::read(repo.join(SHALLOW_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -81,7 +83,7 @@ impl BareRepo {
     /// Returns whether a commit may lack parents.
     #[must_use]
     pub fn is_shallow(&self, commit: &Oid) -> bool {
-        read_lock(&self.gaps.shallow).contains(commit)
+        read_lock(&self.removed.shallow).contains(commit)
     }
 
     /// Durably lists further commits as shallow.
@@ -96,10 +98,10 @@ impl BareRepo {
         &self,
         edit: impl FnOnce(&mut HashSet<Oid>),
     ) -> io::Result<()> {
-        let _writing = lock(&self.gaps.writing);
-        let mut all = read_lock(&self.gaps.shallow).clone();
+        let _writing = lock(&self.removed.writing);
+        let mut all = read_lock(&self.removed.shallow).clone();
         edit(&mut all);
-        if all == *read_lock(&self.gaps.shallow) {
+        if all == *read_lock(&self.removed.shallow) {
             return Ok(());
         }
         let path = self.path.join(SHALLOW_FILE);
@@ -110,24 +112,24 @@ impl BareRepo {
             let lines: BTreeSet<String> = all.iter().map(|id| format!("{id}\n")).collect();
             durable::replace(&path, String::from_iter(lines).as_bytes(), 0o666)?;
         }
-        *write_lock(&self.gaps.shallow) = all;
+        *write_lock(&self.removed.shallow) = all;
         Ok(())
     }
 
     /// Makes reads of erased blobs fail with [`ObjectError::Purged`].
-    pub fn declare_gaps(&self, gaps: Arc<ObjectGaps>) {
-        *write_lock(&self.gaps.declared) = gaps;
+    pub fn declare_removed(&self, removed: Arc<RemovedObjects>) {
+        *write_lock(&self.removed.declared) = removed;
     }
 
-    /// Returns the gaps of the last [`Self::declare_gaps`].
+    /// Returns the objects of the last [`Self::declare_removed`].
     #[must_use]
-    pub fn declared_gaps(&self) -> Arc<ObjectGaps> {
-        read_lock(&self.gaps.declared).clone()
+    pub fn declared_removed(&self) -> Arc<RemovedObjects> {
+        read_lock(&self.removed.declared).clone()
     }
 
     /// Fails if an object that the repository lacks was purged.
     pub(super) fn check_missing(&self, id: &Oid) -> Result<(), ObjectError> {
-        match self.declared_gaps().blobs.contains(id) {
+        match self.declared_removed().blobs.contains(id) {
             true => Err(ObjectError::Purged(*id)),
             false => Ok(()),
         }

@@ -8,7 +8,7 @@ use crate::base::id::Oid;
 
 /// The objects that other objects may name although no node has to store them.
 #[derive(Debug, Default, Clone)]
-pub struct ObjectGaps {
+pub struct RemovedObjects {
     /// The commits, each with a parent, between which the history is cut. Another commit can still
     /// need that parent.
     pub edges: HashSet<(Oid, Oid)>,
@@ -16,22 +16,22 @@ pub struct ObjectGaps {
     pub blobs: HashSet<Oid>,
 }
 
-/// A store whose commits end at the given gaps, even if the older commits are still stored.
+/// A store whose commits end at the cuts, even if the older commits are still stored.
 #[derive(Clone, Copy)]
-pub struct GappedStore<'a> {
+pub struct CutStore<'a> {
     /// The store.
     pub objs: &'a dyn ObjectStore,
-    /// The gaps.
-    pub gaps: &'a ObjectGaps,
+    /// The cut edges.
+    pub removed: &'a RemovedObjects,
 }
 
-impl std::fmt::Debug for GappedStore<'_> {
+impl std::fmt::Debug for CutStore<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GappedStore").finish_non_exhaustive()
+        f.debug_struct("CutStore").finish_non_exhaustive()
     }
 }
 
-impl ObjectStore for GappedStore<'_> {
+impl ObjectStore for CutStore<'_> {
     fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         self.objs.find(id)
     }
@@ -45,7 +45,7 @@ impl ObjectStore for GappedStore<'_> {
     }
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
-        self.gaps.edges.contains(&(*child, *parent)) || self.objs.hides_parent(child, parent)
+        self.removed.edges.contains(&(*child, *parent)) || self.objs.hides_parent(child, parent)
     }
 }
 
