@@ -2,9 +2,13 @@
 
 pub(crate) mod host;
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
+use cellfs::interfaces::git::CHILDREN_MAX;
 use host::{READ, TestServer, WRITE};
 
 /// Returns a git command with no user configuration, a fixed author and no password prompts.
@@ -250,7 +254,6 @@ fn many_refs_are_listed_and_negotiated_with_gzip() {
 }
 
 fn feed(command: &mut Command, text: &str) {
-    use std::io::Write;
     let mut child = command
         .stdin(std::process::Stdio::piped())
         .spawn()
@@ -320,7 +323,6 @@ fn a_vetoed_push_leaves_no_object() {
 
 #[test]
 fn legacy_objects_are_accepted_and_unsafe_objects_rejected() {
-    use std::io::Write;
     let (server, home) = start_with_clone();
     let clone = home.path().join("clone");
     let blob = ok(&clone, &["rev-parse", "HEAD:a"]);
@@ -379,7 +381,6 @@ fn legacy_objects_are_accepted_and_unsafe_objects_rejected() {
 
 #[test]
 fn interrupted_push_moves_no_ref_and_leaves_no_quarantine() {
-    use std::io::Write;
     let (server, _home) = start_with_clone();
     let before = server.host.pushes().len();
     let body = format!(
@@ -392,7 +393,7 @@ fn interrupted_push_moves_no_ref_and_leaves_no_quarantine() {
         "0".repeat(40),
         "1".repeat(40)
     );
-    let mut stream = std::net::TcpStream::connect(server.addr).expect("connected");
+    let mut stream = TcpStream::connect(server.addr).expect("connected");
     stream.write_all(body.as_bytes()).expect("sent");
     write!(
         stream,
@@ -454,7 +455,6 @@ fn git_process_count(repo: &Path) -> usize {
 
 #[test]
 fn client_disconnect_stops_the_git_process() {
-    use std::io::Write;
     let (server, home) = start_with_clone();
     let clone = home.path().join("clone");
     let mut bytes = vec![0; 24 << 20];
@@ -472,26 +472,52 @@ fn client_disconnect_stops_the_git_process() {
         data_encoding::BASE64.encode(format!("cell:{READ}").as_bytes()),
         body.len()
     );
-    let mut stream = std::net::TcpStream::connect(server.addr).expect("connected");
+    let mut stream = TcpStream::connect(server.addr).expect("connected");
     stream.write_all(head.as_bytes()).expect("sent");
     stream.write_all(body.as_bytes()).expect("sent");
     let repo = server.repo("cell");
     host::eventually("git is at work", || git_process_count(&repo) > 0);
     // git blocks while the client does not read.
-    std::thread::sleep(std::time::Duration::from_millis(300));
+    std::thread::sleep(Duration::from_millis(300));
     assert!(git_process_count(&repo) > 0);
     drop(stream);
     host::eventually("git has gone", || git_process_count(&repo) == 0);
 }
 
+/// Sends `body` as the start of a push request of `length` bytes.
+fn send_push(server: &TestServer, body: &str, length: usize) -> TcpStream {
+    let request = format!(
+        "POST /cell.git/git-receive-pack HTTP/1.1\r\nHost: x\r\nAuthorization: Basic {}\r\n\
+         Content-Type: application/x-git-receive-pack-request\r\n\
+         Content-Length: {length}\r\n\r\n{body}",
+        data_encoding::BASE64.encode(format!("cell:{WRITE}").as_bytes()),
+    );
+    let mut stream = TcpStream::connect(server.addr).expect("connected");
+    stream.write_all(request.as_bytes()).expect("sent");
+    stream
+}
+
 #[test]
 fn clients_beyond_the_process_limit_are_queued() {
-    let (server, home) = start_with_clone();
-    let url = server.url(READ, "cell");
-    std::thread::scope(|s| {
-        for n in 0..20 {
-            let (url, home) = (&url, home.path());
-            s.spawn(move || ok(home, &["clone", "-q", url, &format!("c{n}")]));
-        }
+    let (server, _home) = start_with_clone();
+    let repo = server.repo("cell");
+    // git waits for the rest of this packet, and keeps its slot meanwhile.
+    let unfinished = format!("0100{}", "0".repeat(100));
+    let stall = |_| send_push(&server, &unfinished, 1000);
+    let mut stalled: Vec<_> = (0..CHILDREN_MAX).map(stall).collect();
+    host::eventually("every slot is taken", || {
+        git_process_count(&repo) == CHILDREN_MAX
     });
+    // An empty push is answered as soon as it has a slot.
+    let mut queued = send_push(&server, "0000", 4);
+    let mut status_within = |timeout| {
+        let mut status = [0; 12];
+        queued.set_read_timeout(Some(timeout)).expect("set");
+        let read = queued.read_exact(&mut status);
+        read.map(|()| status).map_err(|error| error.kind())
+    };
+    let early = status_within(Duration::from_millis(500));
+    assert_eq!(early, Err(std::io::ErrorKind::WouldBlock));
+    stalled.pop();
+    assert_eq!(status_within(Duration::from_secs(60)), Ok(*b"HTTP/1.1 200"));
 }
