@@ -118,16 +118,6 @@ pub(crate) fn running_program(cellfs: &Path) -> PathBuf {
     }
 }
 
-/// Returns the git version, such as `2.47.3`.
-///
-/// # Errors
-/// Fails if git is not installed.
-pub fn git_version() -> Result<String, RepoError> {
-    let out = git().arg("--version").output().map_err(RepoError::NoGit)?;
-    let text = String::from_utf8_lossy(&out.stdout);
-    Ok(text.split(' ').nth(2).unwrap_or("").trim().to_owned())
-}
-
 /// Atomically and durably creates a configured bare repository with the branch `main`. Only
 /// reconfigures an existing repository.
 ///

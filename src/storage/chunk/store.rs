@@ -444,24 +444,6 @@ impl ChunkStore {
         }
     }
 
-    /// Reads up to `len` bytes of a chunk from offset `at`. Reads the whole chunk internally to
-    /// verify the hash.
-    ///
-    /// # Errors
-    /// See [`ChunkStore::read`].
-    pub fn read_part(
-        &self,
-        id: &ChunkId,
-        at: u32,
-        len: u32,
-    ) -> Result<Option<Vec<u8>>, ChunkError> {
-        Ok(self.read(id)?.map(|mut bytes| {
-            bytes.truncate((at as usize).saturating_add(len as usize));
-            bytes.drain(..bytes.len().min(at as usize));
-            bytes
-        }))
-    }
-
     /// Returns the location and the unverified bytes of a chunk.
     fn read_unverified(&self, id: &ChunkId) -> Option<(ChunkLocation, io::Result<Vec<u8>>)> {
         let t = self.table();

@@ -1,4 +1,4 @@
-//! Reads whole files and byte ranges from the chunk store, and lists containers.
+//! Opens and lists containers, and copies chunks into files.
 //!
 //! Invariant: returned data is hash-verified, except for direct reads of a container file. The
 //! maximum-size zero chunk is always available without being stored. Threads: any.
@@ -12,7 +12,6 @@ use super::container::{self, ChunkContainer};
 use super::{ChunkError, ChunkStore, disk, io_error};
 use crate::base::id::Oid;
 use crate::storage::chunk::manifest;
-use crate::storage::chunk::manifest::PositionedChunk;
 use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, Sha256};
 
 /// Maximum number of lookups per acquisition of the table lock.
@@ -180,51 +179,5 @@ impl ChunkStore {
         }
         to.write_all_at(&bytes, at)
             .map_err(io_error("assemble a file from chunks"))
-    }
-
-    /// Replaces the content of `to` with `chunks`, leaving holes for zeros. Returns the length.
-    /// Does not sync.
-    ///
-    /// # Errors
-    /// Fails on I/O errors or if a chunk is missing or damaged, leaving `to` incomplete.
-    pub fn copy_out(&self, chunks: &[ChunkRef], to: &File) -> Result<u64, ChunkError> {
-        let len = chunks.iter().map(|p| u64::from(p.len)).sum();
-        to.set_len(0)
-            .and_then(|()| to.set_len(len))
-            .map_err(io_error("assemble a file from chunks"))?;
-        let mut at = 0;
-        for p in chunks {
-            self.copy_chunk(p, at, to)?;
-            at += u64::from(p.len);
-        }
-        Ok(len)
-    }
-
-    /// Reads up to `len` bytes at file offset `from` out of consecutive chunks. Reads whole chunks
-    /// internally to verify the hashes.
-    ///
-    /// # Errors
-    /// Fails on I/O errors or if a chunk is missing or damaged.
-    pub fn read_range(
-        &self,
-        chunks: &[PositionedChunk],
-        from: u64,
-        len: usize,
-    ) -> Result<Vec<u8>, ChunkError> {
-        let mut out = Vec::new();
-        for p in chunks {
-            let at = from + out.len() as u64;
-            if out.len() == len || at < p.at {
-                break;
-            }
-            if at >= p.end() {
-                continue;
-            }
-            let bytes = self.read_required(&p.chunk)?;
-            let skip = usize::try_from(at - p.at).unwrap_or(usize::MAX);
-            let rest = bytes.get(skip..).unwrap_or_default();
-            out.extend_from_slice(rest.get(..len - out.len()).unwrap_or(rest));
-        }
-        Ok(out)
     }
 }

@@ -98,10 +98,7 @@ fn stored_chunks_survive_a_restart() {
     assert_eq!(c.stats(), before);
     for n in (0..40).chain([99]) {
         let (id, bytes) = chunk(n);
-        assert_eq!(c.read(&id).unwrap(), Some(bytes.clone()));
-        assert_eq!(c.read_part(&id, 10, 20).unwrap().unwrap(), bytes[10..30]);
-        assert_eq!(c.read_part(&id, 150, 9999).unwrap().unwrap(), bytes[150..]);
-        assert!(c.read_part(&id, 9999, 1).unwrap().unwrap().is_empty());
+        assert_eq!(c.read(&id).unwrap(), Some(bytes));
     }
 }
 

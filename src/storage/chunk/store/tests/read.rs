@@ -1,23 +1,8 @@
-//! Tests file assembly, range reads, adoption and container listing.
+//! Tests file assembly, adoption and container listing.
 
 use std::time::{Duration, SystemTime};
 
 use super::*;
-use crate::storage::chunk::manifest::PositionedChunk;
-
-fn places(s: &ChunkedFile) -> Vec<PositionedChunk> {
-    let mut at = 0;
-    let place = |(index, piece): (u32, &ChunkRef)| {
-        let place = PositionedChunk {
-            index,
-            at,
-            chunk: *piece,
-        };
-        at = place.end();
-        place
-    };
-    (0u32..).zip(&s.chunks).map(place).collect()
-}
 
 /// Builds a file from packed chunks, container chunks and zeros.
 fn spread(c: &ChunkStore) -> (ChunkedFile, Vec<u8>) {
@@ -48,8 +33,12 @@ fn file_is_assembled_from_packs_and_containers() {
     let (s, bytes) = spread(&c);
     assert!(c.missing_chunks(&s.chunks, 9).is_empty());
     let mut to = tempfile::tempfile_in(dir.path()).unwrap();
-    to.write_all_at(&[9; 5000], 3 << 20).unwrap();
-    assert_eq!(c.copy_out(&s.chunks, &to).unwrap(), s.len);
+    to.set_len(s.len).unwrap();
+    let mut at = 0;
+    for piece in &s.chunks {
+        c.copy_chunk(piece, at, &to).unwrap();
+        at += u64::from(piece.len);
+    }
     let mut got = Vec::new();
     io::Read::read_to_end(&mut to, &mut got).unwrap();
     assert!(got == bytes);
@@ -58,7 +47,7 @@ fn file_is_assembled_from_packs_and_containers() {
     c.remove(&[chunk(4).0]).unwrap();
     assert_eq!(c.missing_chunks(&s.chunks, 9), [4]);
     assert!(c.missing_chunks(&s.chunks, 0).is_empty());
-    let got = c.copy_out(&s.chunks, &to);
+    let got = c.copy_chunk(&s.chunks[4], 0, &to);
     assert!(matches!(got, Err(ChunkError::Missing(id)) if id == chunk(4).0));
     // A stored chunk requested with the wrong length.
     let wrong = ChunkRef {
@@ -72,46 +61,6 @@ fn file_is_assembled_from_packs_and_containers() {
     flip(&container::data_path(dir.path(), &two.sha256), 5);
     let got = c.copy_chunk(&two.chunks[0], 0, &to);
     assert!(matches!(got, Err(ChunkError::Damaged(id)) if id == chunk(2).0));
-}
-
-#[test]
-fn range_read_needs_only_overlapping_chunks() {
-    let dir = folder();
-    let c = open(dir.path());
-    let (s, bytes) = spread(&c);
-    let all = places(&s);
-    let mb = 1u64 << 20;
-    for (from, len) in [
-        (0, 10),
-        (mb - 5, 9),
-        (mb - 5, 3000),
-        (mb, 1),
-        (mb + 1000, 100_000),
-        (s.len - 1, 5),
-        (s.len, 5),
-        (5, 0),
-    ] {
-        let got = c.read_range(&all, from, len).unwrap();
-        let at = usize::try_from(from).unwrap();
-        let end = (at + len).min(bytes.len());
-        assert!(got == bytes[at..end], "{len} from {from}");
-        // Chunks outside the range are not needed.
-        let first = all.iter().position(|p| p.end() > from);
-        let some: Vec<_> = all[first.unwrap_or(all.len())..].to_vec();
-        assert!(c.read_range(&some, from, len).unwrap() == got);
-    }
-    // The read ends where the given chunks end.
-    assert_eq!(
-        c.read_range(&all[1..2], mb + 5, 9999).unwrap(),
-        chunk(1).1[5..]
-    );
-    assert!(c.read_range(&all[2..], mb + 5, 9999).unwrap().is_empty());
-    c.remove(&[chunk(4).0]).unwrap();
-    assert!(matches!(
-        c.read_range(&all, mb, 9999),
-        Err(ChunkError::Missing(_))
-    ));
-    assert_eq!(c.read_range(&all, mb, 20).unwrap(), chunk(1).1[..20]);
 }
 
 #[test]
