@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crate::base::config::NodeOptions;
 use crate::base::jobs::Jobs;
+use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::control::wire::HealthColor::{Red, Yellow};
 use crate::control::wire::{HealthColor, HealthReason, HealthReport};
@@ -167,8 +168,8 @@ impl HealthService {
                 );
                 reasons.push(reason(Yellow, "member-unreachable", message));
             } else if let Some(disk) = disk.filter(|disk| disk.is_low) {
-                let free = disk.free_bytes / 1_000_000;
-                let message = format!("member {name} has only {free} MB of disk space left");
+                let free = format_bytes(disk.free_bytes);
+                let message = format!("member {name} has only {free} of disk space left");
                 reasons.push(reason(Yellow, "disk-low", message));
             }
         }

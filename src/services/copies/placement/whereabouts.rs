@@ -14,6 +14,7 @@ use crate::base::cid::Cid;
 use crate::base::config::KeepPolicy;
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
+use crate::base::readable::format_bytes;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
@@ -67,8 +68,8 @@ fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAt
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
-            "every node keeps files of up to {} MiB; larger files are listed once they are closed",
-            crate::base::limit::LARGE_FILE_THRESHOLD >> 20
+            "every node keeps files of up to {}; larger files are listed once they are closed",
+            format_bytes(crate::base::limit::LARGE_FILE_THRESHOLD)
         )));
     }
     Ok(files)
@@ -221,10 +222,10 @@ impl PlacementService {
             Some(f) => match &f.stuck {
                 Some(why) => format!("download stalled: {why}"),
                 None if f.rate > 0 => format!(
-                    "downloading: {} of {} MB left, {} MB/s",
-                    f.left / 1_000_000,
-                    f.total / 1_000_000,
-                    f.rate / 1_000_000
+                    "downloading: {} of {} left, {}/s",
+                    format_bytes(f.left),
+                    format_bytes(f.total),
+                    format_bytes(f.rate)
                 ),
                 None => "download requested".to_owned(),
             },
