@@ -31,7 +31,9 @@ pub const OBJECTS: u8 = 1;
 /// Pinned and unpinned paths. Stored in the magic number.
 pub const PINS: u8 = 1;
 /// Promises made to nodes dropping a copy. Stored as the first byte of the file.
-pub const PROMISES: u8 = 1;
+pub const PROMISES: u8 = 2;
+/// Saved head announcements. Stored as the first byte of the file, except in version 1.
+pub const NOTICES: u8 = 2;
 /// The cell's settings. Stored as the first byte of the file.
 pub const SETTINGS: u8 = 1;
 /// The retention ledger and retention policies. Stored as the first byte of each.
@@ -47,7 +49,7 @@ pub const TOKENS: u8 = 1;
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 20] = [
+pub const DISK: [(&str, u8); 21] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -58,6 +60,7 @@ pub const DISK: [(&str, u8); 20] = [
     ("lfs-locks", LFS_LOCKS),
     ("manifests", MANIFESTS),
     ("merge", MERGE),
+    ("notices", NOTICES),
     ("objects", OBJECTS),
     ("pins", PINS),
     ("promises", PROMISES),

@@ -14,7 +14,10 @@ use serde::{Deserialize, Serialize};
 use crate::base::format;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::stamp::Dot;
+use crate::base::state_file::StateFormat;
 use crate::model::lifetime::{AbsentMember, VersionVector};
+
+const FILE_FORMAT: StateFormat = StateFormat::new(format::RETENTION);
 
 /// The ids of record commits.
 pub type HeadIds = Vec<[u8; 20]>;
@@ -62,23 +65,16 @@ pub struct RetentionLedger {
 }
 
 impl RetentionLedger {
-    /// Encodes the ledger as a version byte, postcard and a CRC-32.
-    ///
-    /// # Errors
-    /// Fails if postcard does.
-    pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        let mut bytes = postcard::to_extend(self, vec![format::RETENTION])?;
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        Ok(bytes)
+    /// Encodes the ledger for storage.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        FILE_FORMAT.encode(self)
     }
 
     /// Returns `None` for damaged bytes or another version.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (body, checksum) = bytes.split_last_chunk()?;
-        let is_intact = *checksum == crc32fast::hash(body).to_le_bytes();
-        let body = body.strip_prefix(&[format::RETENTION]);
-        postcard::from_bytes(body.filter(|_| is_intact)?).ok()
+        FILE_FORMAT.decode(bytes).ok()
     }
 
     fn mark_changed(&mut self, urgency: SaveUrgency) {

@@ -7,7 +7,6 @@
 //! Invariant: the ledger's lock is not held while the file is written. Tasks: one.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -86,10 +85,10 @@ impl LedgerStore {
                 return;
             }
             ledger.urgency = SaveUrgency::Saved;
-            ledger.encode().map_err(io::Error::other)
+            ledger.encode()
         };
         *saved = Instant::now();
-        if let Err(error) = bytes.and_then(|bytes| durable::replace(&self.path, &bytes, 0o600)) {
+        if let Err(error) = durable::replace(&self.path, &bytes, 0o600) {
             tracing::warn!(path = %self.path.display(), %error, "cannot save the retention ledger");
             self.lock().urgency = SaveUrgency::Now;
         }

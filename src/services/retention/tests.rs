@@ -125,7 +125,7 @@ fn period_counts_from_the_arrival_of_a_removal_whatever_its_stamp() {
 fn damaged_ledger_is_not_read() {
     let (mut ledger, node) = (RetentionLedger::default(), NodeId([7; 32]));
     ledger.note_absent(node, 5);
-    let bytes = ledger.encode().unwrap();
+    let bytes = ledger.encode();
     let read = RetentionLedger::decode(&bytes).unwrap();
     assert_eq!(read.last_meetings(), [(node, 5)]);
     for index in 0..bytes.len() {

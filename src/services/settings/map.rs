@@ -17,9 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::format;
 use crate::base::id::NodeId;
+use crate::base::state_file::StateFormat;
 use crate::network::peers::{NodeKey, verify};
 use crate::network::replicated_set::ReplicatedSet;
 
+const FILE_FORMAT: StateFormat = StateFormat::new(format::SETTINGS);
 /// Longest key.
 pub const KEY_BYTES_MAX: usize = 512;
 /// Longest value.
@@ -222,10 +224,7 @@ impl CellSettings {
     /// Encodes the map for storage.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let content = (self.cell, self.entries("").collect::<Vec<_>>());
-        let mut bytes = postcard::to_extend(&content, vec![format::SETTINGS]).unwrap_or_default();
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        bytes
+        FILE_FORMAT.encode(&(self.cell, self.entries("").collect::<Vec<_>>()))
     }
 
     /// Decodes the output of [`Self::encode`]. The settings of another cell give an empty map.
@@ -233,16 +232,9 @@ impl CellSettings {
     /// # Errors
     /// Fails if the checksum or the version is wrong.
     pub fn decode(bytes: &[u8], cell: NodeId) -> Result<Self, SettingsError> {
-        let body = match bytes.split_last_chunk() {
-            Some((checked @ [format::SETTINGS, body @ ..], checksum))
-                if crc32fast::hash(checked).to_le_bytes() == *checksum =>
-            {
-                body
-            }
-            _ => return Err(SettingsError::Damaged),
-        };
-        let (stored_cell, entries): (NodeId, Vec<SettingEntry>) =
-            postcard::from_bytes(body).map_err(|_| SettingsError::Damaged)?;
+        let (stored_cell, entries): (NodeId, Vec<SettingEntry>) = FILE_FORMAT
+            .decode(bytes)
+            .map_err(|_| SettingsError::Damaged)?;
         let mut settings = Self::new(cell);
         if stored_cell == cell {
             entries.into_iter().for_each(|entry| settings.insert(entry));

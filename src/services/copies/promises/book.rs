@@ -1,8 +1,7 @@
 //! The promises that this node has made, on disk and in the state machine.
 //!
-//! Invariant: a promise is durable before a peer receives the promise.
-//!
-//! The `promises` file holds a version byte followed by the postcard-encoded promises.
+//! Invariants: a promise is durable before a peer receives the promise. A damaged file is never read
+//! as empty, because a peer may be about to drop its copy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -11,10 +10,14 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use super::machine::{CopyInput, CopyOutput, PromiseMachine};
+use crate::base::format;
 use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::state_file::{StateFileError, StateFormat};
 use crate::base::sync::lock;
-use crate::base::{durable, format};
 
+/// Version 1 has the same postcard after its version byte, and no checksum.
+const FILE_FORMAT: StateFormat =
+    StateFormat::new(format::PROMISES).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
 /// How long a successful verification of a file stays valid.
 pub(crate) const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
@@ -22,7 +25,7 @@ pub(crate) const VERIFIED_MAX: usize = 4096;
 /// Identifies a large file by volume and manifest head.
 pub(crate) type CopyKey = (VolumeName, Oid);
 pub(crate) type StoredPromises = BTreeMap<CopyKey, BTreeMap<NodeId, u64>>;
-pub(crate) type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
+type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
 
 /// The promise state machine with persistence and a verification cache.
 #[derive(Debug)]
@@ -35,6 +38,11 @@ pub(crate) struct PromiseBook {
 }
 
 impl PromiseBook {
+    /// Returns the path of the file in a state directory.
+    pub(crate) fn path_in(state: &Path) -> PathBuf {
+        state.join("promises")
+    }
+
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let kept = load_promises(&path)?;
         Ok(Self {
@@ -115,42 +123,76 @@ impl PromiseGuard<'_> {
 }
 
 fn load_promises(path: &Path) -> io::Result<StoredPromises> {
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(StoredPromises::new()),
-        Err(e) => return Err(e),
-    };
-    let parsed = match bytes.split_first() {
-        Some((&format::PROMISES, body)) => postcard::from_bytes::<Vec<PromiseRecord>>(body).ok(),
-        _ => None,
-    };
-    let Some(lines) = parsed else {
-        let why = format!(
-            "{} is damaged or has an unsupported version",
-            path.display()
-        );
-        return Err(io::Error::other(why));
-    };
-    let mut out = StoredPromises::new();
-    for (volume, head, node, attempt) in lines {
-        let of = out.entry((volume, Oid::from(head))).or_default();
-        of.insert(NodeId(node), attempt);
+    let records: Option<Vec<PromiseRecord>> = FILE_FORMAT.read(path).map_err(|error| {
+        let fix = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(StateFileError::Damaged) => {
+                "; remove the file while no other node drops a copy or leaves, and start again"
+            }
+            _ => "",
+        };
+        io::Error::new(error.kind(), format!("{}: {error}{fix}", path.display()))
+    })?;
+    let mut promises = StoredPromises::new();
+    for (volume, head, node, attempt) in records.unwrap_or_default() {
+        let of_file = promises.entry((volume, Oid::from(head))).or_default();
+        of_file.insert(NodeId(node), attempt);
     }
-    Ok(out)
+    Ok(promises)
 }
 
-pub(crate) fn raw(head: &Oid) -> [u8; 20] {
-    <[u8; 20]>::try_from(head.as_slice()).unwrap_or([0; 20])
+fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
+    let mut records: Vec<PromiseRecord> = Vec::new();
+    for ((volume, head), of_file) in promises {
+        let head = <[u8; 20]>::try_from(head.as_slice()).map_err(io::Error::other)?;
+        for (node, attempt) in of_file {
+            records.push((volume.clone(), head, node.0, *attempt));
+        }
+    }
+    FILE_FORMAT.write(path, &records)
 }
 
-pub(crate) fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
-    let mut lines: Vec<PromiseRecord> = Vec::new();
-    for ((volume, head), all) in promises {
-        lines.extend(
-            all.iter()
-                .map(|(node, attempt)| (volume.clone(), raw(head), node.0, *attempt)),
-        );
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// A file of release 0.1.0 with one promise, for attempt 300.
+    fn version_1() -> Vec<u8> {
+        [&b"\x01\x01\x04cell"[..], &[7; 20], &[9; 32], b"\xac\x02"].concat()
     }
-    let bytes = postcard::to_extend(&lines, vec![format::PROMISES]).map_err(io::Error::other)?;
-    durable::replace(path, &bytes, 0o600)
+
+    #[test]
+    fn version_1_is_read_and_the_next_write_converts_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PromiseBook::path_in(dir.path());
+        assert!(load_promises(&path).unwrap().is_empty());
+        fs::write(&path, version_1()).unwrap();
+        let file: CopyKey = ("cell".parse().unwrap(), Oid::from([7_u8; 20]));
+        let promises = StoredPromises::from([(file, BTreeMap::from([(NodeId([9; 32]), 300)]))]);
+        assert_eq!(load_promises(&path).unwrap(), promises);
+        save_promises(&path, &promises).unwrap();
+        assert_eq!(fs::read(&path).unwrap()[0], 2);
+        assert_eq!(load_promises(&path).unwrap(), promises);
+    }
+
+    #[test]
+    fn a_damaged_file_is_an_error_that_names_the_file_and_the_fix() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PromiseBook::path_in(dir.path());
+        fs::write(&path, version_1()).unwrap();
+        save_promises(&path, &load_promises(&path).unwrap()).unwrap();
+        let intact = fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut changed = intact.clone();
+            // This also turns version 2 into version 1.
+            changed[at] ^= 3;
+            for damaged in [&changed[..], &intact[..at]] {
+                fs::write(&path, damaged).unwrap();
+                let error = load_promises(&path).unwrap_err().to_string();
+                assert!(error.contains(path.to_str().unwrap()), "{error}");
+                assert!(error.contains("remove the file"), "{error}");
+            }
+        }
+    }
 }

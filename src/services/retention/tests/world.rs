@@ -220,7 +220,7 @@ impl RetentionWorld {
         let node = &mut self.nodes[node];
         if node.ledger.urgency == SaveUrgency::Now {
             node.ledger.urgency = SaveUrgency::Saved;
-            node.saved_ledger = node.ledger.encode().unwrap();
+            node.saved_ledger = node.ledger.encode();
         }
     }
 
