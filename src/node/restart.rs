@@ -27,6 +27,7 @@ use crate::base::sys;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::restart::TAKES_OVER;
 use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
+use crate::services::copies::promises::book::PromiseBook;
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
@@ -122,8 +123,9 @@ impl InheritedState {
     }
 }
 
-/// Checks that `program` supports the current handover format.
-fn check_compatible(program: &Path) -> CommandResult<()> {
+/// Checks that `program` supports the current handover format, and can read the promises in `state`.
+/// Returns its promises format.
+fn check_compatible(program: &Path, state: &Path) -> CommandResult<u64> {
     let name = program.display();
     let cannot = |why: String| {
         CommandError::failed(format!("{name} cannot take over: {why}")).hint(
@@ -137,16 +139,32 @@ fn check_compatible(program: &Path) -> CommandResult<()> {
         .map_err(|e| cannot(e.to_string()))?;
     let said: serde_json::Value = serde_json::from_slice(&out.stdout)
         .map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
-    match said.pointer("/disk/handed").and_then(|n| n.as_u64()) {
-        Some(n) if n == u64::from(HANDOVER) => Ok(()),
-        _ => Err(cannot("its handover format is incompatible".to_owned())),
+    if said["disk"]["handed"] != HANDOVER {
+        return Err(cannot("its handover format is incompatible".to_owned()));
     }
+    let promises_format = said["disk"]["promises"].as_u64().unwrap_or(0);
+    check_promises(program, state, promises_format).map(|()| promises_format)
+}
+
+/// Refuses a program that would exit on the promises after the exec, and leave the folders dead.
+fn check_promises(program: &Path, state: &Path, promises_format: u64) -> CommandResult<()> {
+    let path = PromiseBook::path_in(state);
+    let stored = std::fs::read(&path).unwrap_or_default().first().copied();
+    if stored.is_some_and(|version| u64::from(version) > promises_format) {
+        let (name, path) = (program.display(), path.display());
+        let what = format!("{name} cannot take over: it is too old to read {path}");
+        return Err(CommandError::failed(what).hint(format!(
+            "stop this node, remove {path} while no other node drops a copy or leaves, and start \
+             the older version; programs lose their open files: cellfs umount --all"
+        )));
+    }
+    Ok(())
 }
 
 impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
-        check_compatible(&program)?;
+        let promises_format = check_compatible(&program, &self.options.state)?;
         if self.members.is_leaving() || self.stop.is_cancelled() {
             return Err(CommandError::failed("the node is shutting down"));
         }
@@ -179,6 +197,8 @@ impl NodeInner {
                 .hint("cellfs status")
             })?);
         }
+        // Pausing can take long, and a promise made meanwhile converts the file.
+        check_promises(&program, &self.options.state, promises_format)?;
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
@@ -260,4 +280,21 @@ pub(super) fn exec_successor(next: &PendingRestart, started_in: &Path) -> Comman
         .current_dir(started_in)
         .exec();
     CommandError::failed(format!("{}: {error}", next.program.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_program_is_refused_only_while_it_cannot_read_the_promises() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = |format| check_promises(Path::new("cellfs"), dir.path(), format);
+        assert!(check(1).is_ok());
+        std::fs::write(PromiseBook::path_in(dir.path()), [1, 0]).unwrap();
+        assert!(check(1).is_ok());
+        std::fs::write(PromiseBook::path_in(dir.path()), [2, 0]).unwrap();
+        assert!(check(1).unwrap_err().what.contains("too old to read"));
+        assert!(check(2).is_ok());
+    }
 }

@@ -122,7 +122,7 @@ impl Services {
             AccessTokens::load_or_create(&dir.join("tokens")).map_err(CommandError::failed)?;
         let tags =
             NodeTags::open(dir.join("tags")).map_err(|e| unreadable("the node's tags", e))?;
-        let promise_book = PromiseBook::open(dir.join("promises"));
+        let promise_book = PromiseBook::open(PromiseBook::path_in(dir));
         let promise_book =
             Arc::new(promise_book.map_err(|e| unreadable("the node's promises", e))?);
         let store = SettingsStore::open(dir, inputs.cell)?;
