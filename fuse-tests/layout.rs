@@ -5,7 +5,8 @@ mod old_versions;
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 
-use cellfs::control::wire::{LayoutEntry, LayoutReport, ObjectPage, SlotReport};
+use cellfs::services::copies::reports::{LayoutEntry, LayoutReport, SlotReport};
+use cellfs::services::objects::commands::ObjectPage;
 use rustix::fs::{XattrFlags, setxattr};
 use testkit::fresh_noise;
 

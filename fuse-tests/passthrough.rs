@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use cellfs::control::wire::NodeStatus;
+use cellfs::services::health::reports::NodeStatus;
 
 use crate::harness::{self, RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cellfs::control::client::ControlClient;
-use cellfs::control::wire::RestartCommand;
+use cellfs::services::lifecycle::RestartCommand;
 
 use crate::harness::{
     RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,

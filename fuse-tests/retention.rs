@@ -11,7 +11,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::control::wire::{ExpiryReport, LogEntry, RetentionReport, VolumeGcReport};
+use cellfs::services::history::reports::LogEntry;
+use cellfs::services::retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
 use serde::de::DeserializeOwned;
 use testkit::fresh_noise;
 

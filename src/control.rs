@@ -2,9 +2,9 @@
 //!
 //! A running node holds `<state>/lock` and listens on `<state>/control.sock` (mode 0600). Requests
 //! and responses are JSON lines carrying the protocol version. File content travels between the
-//! lines, framed by [`byte_stream`]. The daemon implements [`node::ControlApi`], [`server`] serves
-//! the API, and commands use [`client`]. [`readiness`] reports startup progress to the starting
-//! command.
+//! lines, framed by [`byte_stream`]. Each service declares its [`Command`]s and adds their handlers
+//! to a [`table::CommandTable`], which [`server`] serves. The command line uses [`client`].
+//! [`readiness`] reports startup progress to the starting command.
 //!
 //! Invariants: line length and connection count are bounded, and malformed input yields an error
 //! response, never a panic. The server runs on the caller's tokio runtime. The client blocks.
@@ -15,13 +15,11 @@ mod command;
 pub mod failure;
 mod lines;
 pub mod lock;
-pub mod node;
 pub mod readiness;
 pub mod restart;
 pub mod server;
 pub(crate) mod socket;
 pub mod table;
-pub mod wire;
 
 pub(crate) use command::command;
 pub use command::{Command, WithDownload, WithProgress, WithUpload};

@@ -4,24 +4,25 @@
 
 pub(crate) mod approval;
 pub(crate) mod blocking;
-pub(crate) mod copies;
-pub(crate) mod events;
+pub mod copies;
+pub mod events;
 pub(crate) mod files;
-pub(crate) mod handover;
-pub(crate) mod health;
-pub(crate) mod history;
+pub mod handover;
+pub mod health;
+pub mod history;
 pub(crate) mod inventory;
-pub(crate) mod levels;
-pub(crate) mod members;
-pub(crate) mod messages;
-pub(crate) mod mirrors;
-pub(crate) mod objects;
-pub(crate) mod replication;
-pub(crate) mod retention;
+pub mod levels;
+pub mod lifecycle;
+pub mod members;
+pub mod messages;
+pub mod mirrors;
+pub mod objects;
+pub mod replication;
+pub mod retention;
 pub(crate) mod roles;
 pub(crate) mod settings;
 #[cfg(test)]
 mod test_kit;
-pub(crate) mod tokens;
+pub mod tokens;
 pub mod volumes;
 pub(crate) mod wiring;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cellfs::control::wire::RetentionReport;
+use cellfs::services::retention::reports::RetentionReport;
 use testkit::fresh_noise;
 
 use super::{json, settle};

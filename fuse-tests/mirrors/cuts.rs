@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::control::wire::{MirrorHold, RetentionReport};
+use cellfs::services::mirrors::commands::MirrorHold;
+use cellfs::services::retention::reports::RetentionReport;
 
 use super::commit_file;
 use crate::harness::git::{fsck, git, init, rev, try_git};

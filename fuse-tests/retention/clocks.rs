@@ -4,7 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use cellfs::base::{calendar, clock};
-use cellfs::control::wire::{LogEntry, PurgeReport};
+use cellfs::services::history::reports::LogEntry;
+use cellfs::services::retention::reports::PurgeReport;
 use testkit::fresh_noise;
 
 use super::history::{clone, stores};

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cellfs::control::wire::PurgeReport;
+use cellfs::services::retention::reports::PurgeReport;
 use testkit::fresh_noise;
 
 use super::history::{clone, read_past, refusal, stores, use_node};

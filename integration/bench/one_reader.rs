@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 
-use cellfs::control::wire::{FileHolder, PlacementReport};
+use cellfs::services::copies::reports::{FileHolder, PlacementReport};
 
 use super::*;
 

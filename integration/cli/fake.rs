@@ -13,20 +13,42 @@ use cellfs::base::path::VolumePath;
 use cellfs::control::byte_stream::ByteStream;
 use cellfs::control::failure::{CommandError, CommandResult};
 use cellfs::control::lock::StateLock;
-use cellfs::control::node::{ControlApi, SyncObserver};
 use cellfs::control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs::control::server::ControlServer;
-use cellfs::control::wire::{
-    AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
-    ConflictPage, ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport,
-    DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, GossipRequest, HeadStatus,
-    HealthReport, IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry, LogRequest,
-    MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus,
-    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, PurgeReport,
-    PurgeRequest, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ReportedMerge, ReportedMergeSide,
-    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
-    TagsRequest, TokenRequest, TokenResponse, TrafficReport, TrafficRequest, UrlRequest,
-    VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+use cellfs::control::table::CommandTable;
+use cellfs::services::copies::commands::{
+    LayoutCommand, PinCommand, ScrubCommand, TagsCommand, WhereCommand,
+};
+use cellfs::services::copies::reports::{
+    DeferredDrop, FileHolder, FilePlacement, LayoutReport, MemberTags, PinReport, PlacementReport,
+    VolumeScrubReport,
+};
+use cellfs::services::handover::commands::{ForgetCommand, LeaveCommand};
+use cellfs::services::health::commands::{StatusCommand, TrafficCommand};
+use cellfs::services::health::reports::{HeadStatus, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs::services::history::commands::{
+    CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
+    RestoreCommand,
+};
+use cellfs::services::history::reports::{
+    ChangeReport, ConflictPage, LogEntry, MergesResponse, ReportedMerge, ReportedMergeSide,
+};
+use cellfs::services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs::services::members::commands::{
+    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReadOnlyInviteCommand,
+    ReadOnlyTicket, ReconnectCommand,
+};
+use cellfs::services::objects::commands::{
+    AddCommand, AddResponse, GetCommand, ObjectStat, StatObjectCommand,
+};
+use cellfs::services::retention::commands::GcCommand;
+use cellfs::services::retention::reports::{RepoSizeReport, VolumeGcReport};
+use cellfs::services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
+use cellfs::services::volumes::commands::{
+    DefaultBranchCommand, IgnoreCommand, ListVolumesCommand,
+};
+use cellfs::services::volumes::reports::{
+    ConflictReport, IgnoreReport, MountStatus, VersionReport, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -93,7 +115,8 @@ fn node(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()>
         }
         readiness.ready(fake.ready_info(options.dir.clone()));
         let mut term = signal(SignalKind::terminate()).map_err(CommandError::bug)?;
-        let served = server.run(Arc::new(fake), stop.clone());
+        let table = Arc::new(command_table(&Arc::new(fake)));
+        let served = Arc::new(server).run(table, stop.clone());
         tokio::select! {
             _ = term.recv() => {}
             () = served => {}
@@ -157,16 +180,17 @@ impl FakeNode {
     }
 }
 
-#[async_trait]
-impl ControlApi for FakeNode {
-    async fn status(&self) -> CommandResult<NodeStatus> {
+/// Returns the commands that the tests of the command line need.
+fn command_table(node: &Arc<FakeNode>) -> CommandTable {
+    let mut table = CommandTable::default();
+    table.add_blocking(node, |this, StatusCommand| {
         Ok(NodeStatus {
             node: "abc123".to_owned(),
             pid: std::process::id(),
             version: "0.1.0".to_owned(),
-            name: self.options.name.clone(),
-            listen: self.options.listen.to_string(),
-            mounts: self.mounts.lock().expect("lock").clone(),
+            name: this.options.name.clone(),
+            listen: this.options.listen.to_string(),
+            mounts: this.mounts.lock().expect("lock").clone(),
             volumes: vec![VolumeStatus {
                 name: "cell".to_owned(),
                 heads: vec![HeadStatus::default()],
@@ -175,16 +199,14 @@ impl ControlApi for FakeNode {
             }],
             ..NodeStatus::default()
         })
-    }
-
-    async fn attach(&self, what: AttachRequest) -> CommandResult<ReadyInfo> {
+    });
+    table.add_blocking(node, |this, what: AttachCommand| {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
-        self.mount(&what.dir, &volume, what.read_only);
-        Ok(self.ready_info(Some(what.dir)))
-    }
-
-    async fn detach(&self, dir: PathBuf) -> CommandResult<()> {
-        let mut mounts = self.mounts.lock().expect("lock");
+        this.mount(&what.dir, &volume, what.read_only);
+        Ok(this.ready_info(Some(what.dir)))
+    });
+    table.add_blocking(node, |this, DetachCommand { dir }| {
+        let mut mounts = this.mounts.lock().expect("lock");
         let before = mounts.len();
         mounts.retain(|m| m.dir != dir);
         if mounts.len() < before {
@@ -194,53 +216,35 @@ impl ControlApi for FakeNode {
             "nothing is mounted on {}",
             dir.display()
         )))
-    }
-
-    async fn invite(&self, what: InviteRequest) -> CommandResult<String> {
+    });
+    table.add_blocking(node, |_, what: InviteCommand| {
         Ok(format!("TICKET-{}-{}", what.uses, what.expires_s))
-    }
-
-    async fn invite_read_only(&self, _: InviteRequest) -> CommandResult<ReadOnlyTicket> {
+    });
+    table.add_blocking(node, |_, ReadOnlyInviteCommand(_)| {
         Ok(ReadOnlyTicket::default())
-    }
-
-    async fn token(&self, _: TokenRequest) -> CommandResult<TokenResponse> {
-        Ok(TokenResponse::default())
-    }
-
-    async fn url(&self, what: UrlRequest) -> CommandResult<String> {
+    });
+    table.add_blocking(node, |_, ListTokensCommand| Ok(TokenResponse::default()));
+    table.add_blocking(node, |this, what: UrlCommand| {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
-        let url = self.git(if what.write { "write" } else { "read" }, &volume);
+        let url = this.git(if what.write { "write" } else { "read" }, &volume);
         Ok(match what.host {
-            Some(host) => url.replace(&self.options.listen.to_string(), &host),
+            Some(host) => url.replace(&this.options.listen.to_string(), &host),
             None => url,
         })
-    }
-
-    async fn members(&self) -> CommandResult<Vec<MemberEntry>> {
-        Ok(vec![Self::other("pending")])
-    }
-
-    async fn admit(&self, code: String) -> CommandResult<MemberEntry> {
+    });
+    table.add_blocking(node, |_, MembersCommand| {
+        Ok(vec![FakeNode::other("pending")])
+    });
+    table.add_blocking(node, |_, AdmitCommand { code }| {
         if code == "AB-12" {
-            return Ok(Self::other("member"));
+            return Ok(FakeNode::other("member"));
         }
         Err(CommandError::refused(format!("no node shows {code}")))
-    }
-
-    async fn reconnect(&self, _join: Vec<String>) -> CommandResult<Vec<String>> {
-        Ok(Vec::new())
-    }
-
-    async fn leave(&self, _force: bool) -> CommandResult<()> {
-        Ok(())
-    }
-
-    async fn forget(&self, _: String) -> CommandResult<MemberEntry> {
-        Ok(Self::other("forgotten"))
-    }
-
-    async fn log(&self, what: LogRequest) -> CommandResult<Vec<LogEntry>> {
+    });
+    table.add_blocking(node, |_, _: ReconnectCommand| Ok(Vec::new()));
+    table.add_blocking(node, |_, _: LeaveCommand| Ok(()));
+    table.add_blocking(node, |_, _: ForgetCommand| Ok(FakeNode::other("forgotten")));
+    table.add_blocking(node, |_, what: LogCommand| {
         let volume = what.volume.map_or_else(String::new, String::from);
         let path = what.path.unwrap_or_default();
         Ok(vec![LogEntry {
@@ -248,9 +252,8 @@ impl ControlApi for FakeNode {
             summary: format!("{volume} {path} {}", what.limit),
             ..LogEntry::default()
         }])
-    }
-
-    async fn conflicts(&self, what: ConflictsRequest) -> CommandResult<ConflictPage> {
+    });
+    table.add_blocking(node, |_, what: ConflictsCommand| {
         let one = ConflictReport {
             path: VolumePath::new(b"a").expect("a path"),
             copies: vec![VersionReport::default()],
@@ -262,20 +265,17 @@ impl ControlApi for FakeNode {
             total: 2,
             warnings: Vec::new(),
         })
-    }
-
-    async fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+    });
+    table.add_blocking(node, |_, what: ResolveCommand| {
         Err(
             CommandError::failed(format!("{:?} for {:?}", what.take, what.of))
                 .hint("cellfs conflicts"),
         )
-    }
-
-    async fn checkout(&self, _: PathRequest) -> CommandResult<ConflictCheckout> {
+    });
+    table.add_blocking(node, |_, CheckoutCommand(_)| {
         Err(CommandError::failed("no versions"))
-    }
-
-    async fn merges(&self, what: MergesRequest) -> CommandResult<MergesResponse> {
+    });
+    table.add_blocking(node, |_, what: MergesCommand| {
         let merge = ReportedMerge {
             what: format!("text {}", what.limit),
             sides: vec![ReportedMergeSide::default()],
@@ -285,53 +285,45 @@ impl ControlApi for FakeNode {
             merges: vec![merge],
             complete: false,
         })
-    }
-
-    async fn diff(&self, what: DiffRequest) -> CommandResult<DiffExport> {
+    });
+    table.add_blocking(node, |_, what: DiffCommand| {
         Err(CommandError::failed(format!(
             "{} {} {}",
             what.a, what.b, what.of.path
         )))
-    }
-
-    async fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
+    });
+    table.add_blocking(node, |_, what: RestoreCommand| {
         Ok(ChangeReport {
             path: what.of.path,
             commit: Some(what.at),
             ..ChangeReport::default()
         })
-    }
-
-    async fn add(
-        &self,
-        what: AddRequest,
-        bytes: &mut dyn ByteStream,
-    ) -> CommandResult<AddResponse> {
-        if what.volume.is_some() {
-            return Err(CommandError::failed("there is no such volume here").hint("cellfs status"));
-        }
-        let mut hash = sha2::Sha256::new();
-        let mut length = 0;
-        while let Some(b) = bytes.next().await? {
-            length += b.len() as u64;
-            if b.starts_with(b"bad") {
-                return Err(CommandError::failed("the disk of the node is full"));
+    });
+    table.add_upload(node, |_, what: AddCommand, bytes| {
+        Box::pin(async move {
+            if what.volume.is_some() {
+                return Err(
+                    CommandError::failed("there is no such volume here").hint("cellfs status")
+                );
             }
-            hash.update(&b);
-        }
-        let id = Cid::File(hash.finalize().into());
-        Ok(AddResponse { id, length })
-    }
-
-    async fn get(&self, what: ObjectQuery) -> CommandResult<(u64, Box<dyn ByteStream>)> {
-        Ok((3, Box::new(FakeContent(what.id, 0))))
-    }
-
-    async fn chunk(&self, _: cellfs::control::wire::ChunkReadRequest) -> CommandResult<String> {
-        Err(CommandError::failed("this node has no large files"))
-    }
-
-    async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat> {
+            let mut hash = sha2::Sha256::new();
+            let mut length = 0;
+            while let Some(b) = bytes.next().await? {
+                length += b.len() as u64;
+                if b.starts_with(b"bad") {
+                    return Err(CommandError::failed("the disk of the node is full"));
+                }
+                hash.update(&b);
+            }
+            let id = Cid::File(hash.finalize().into());
+            Ok(AddResponse { id, length })
+        })
+    });
+    table.add_download(node, |_, GetCommand(what)| async move {
+        let content: Box<dyn ByteStream> = Box::new(FakeContent(what.id, 0));
+        Ok((3, content))
+    });
+    table.add_blocking(node, |_, StatObjectCommand(what)| {
         Ok(ObjectStat {
             id: what.id,
             kind: "file".to_owned(),
@@ -340,17 +332,8 @@ impl ControlApi for FakeNode {
             pieces: Some(3),
             pieces_here: Some(1),
         })
-    }
-
-    async fn sync(&self, _: SyncRequest, _: &SyncObserver) -> CommandResult<ReplicaReport> {
-        Err(CommandError::failed("the fake node has no peers"))
-    }
-
-    async fn locate(&self, _: PathRequest) -> CommandResult<LocateReport> {
-        Err(CommandError::failed("the fake node has no peers"))
-    }
-
-    async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport> {
+    });
+    table.add_blocking(node, |_, WhereCommand(what)| {
         let holder = |name: &str, bytes, keeps| FileHolder {
             node: name.repeat(64),
             name: name.to_owned(),
@@ -372,18 +355,9 @@ impl ControlApi for FakeNode {
             more: 2,
             silent: vec!["c".to_owned()],
         })
-    }
-
-    async fn placement(
-        &self,
-        _: cellfs::control::wire::PlacementRequest,
-    ) -> CommandResult<serde_json::Value> {
-        Ok(serde_json::json!(
-            cellfs::control::wire::LayoutReport::default()
-        ))
-    }
-
-    async fn pin(&self, what: PinRequest) -> CommandResult<PinReport> {
+    });
+    table.add_blocking(node, |_, _: LayoutCommand| Ok(LayoutReport::default()));
+    table.add_blocking(node, |_, what: PinCommand| {
         let stays = match what.kept {
             Some(false) => vec![DeferredDrop {
                 path: what.path,
@@ -398,9 +372,8 @@ impl ControlApi for FakeNode {
             stays,
             stays_more: 0,
         })
-    }
-
-    async fn tags(&self, what: TagsRequest) -> CommandResult<Vec<MemberTags>> {
+    });
+    table.add_blocking(node, |_, what: TagsCommand| {
         Ok(vec![MemberTags {
             node: "a".repeat(64),
             name: "n".to_owned(),
@@ -408,9 +381,8 @@ impl ControlApi for FakeNode {
             keeps: "tagged".to_owned(),
             tags: what.set.unwrap_or_default(),
         }])
-    }
-
-    async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>> {
+    });
+    table.add_blocking(node, |_, GcCommand| {
         let kept = |packs| RepoSizeReport {
             packs,
             objects: 10,
@@ -423,56 +395,17 @@ impl ControlApi for FakeNode {
             seconds: 0.25,
             ..VolumeGcReport::default()
         }])
-    }
-
-    async fn ignored(&self, _: IgnoreRequest) -> CommandResult<IgnoreReport> {
-        Ok(IgnoreReport::default())
-    }
-
-    async fn retention(&self, _: RetentionRequest) -> CommandResult<RetentionReport> {
-        Err(CommandError::failed("the fake node has no large files"))
-    }
-
-    async fn purge(&self, _: PurgeRequest) -> CommandResult<PurgeReport> {
-        Err(CommandError::failed("the fake node has no history"))
-    }
-
-    async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
-        Ok(Vec::new())
-    }
-
-    async fn default_branch(&self, request: DefaultBranchRequest) -> CommandResult<VolumeSummary> {
+    });
+    table.add_blocking(node, |_, _: IgnoreCommand| Ok(IgnoreReport::default()));
+    table.add_blocking(node, |_, ListVolumesCommand| Ok(Vec::new()));
+    table.add_blocking(node, |_, request: DefaultBranchCommand| {
         Ok(VolumeSummary {
             default_branch: request.branch,
             ..VolumeSummary::default()
         })
-    }
-
-    async fn events(&self, _: EventQuery) -> CommandResult<EventPage> {
-        Err(CommandError::failed("the fake node has no events"))
-    }
-
-    async fn gossip(&self, _: GossipRequest) -> CommandResult<serde_json::Value> {
-        Err(CommandError::failed("the fake node has no gossip"))
-    }
-
-    async fn health(&self) -> CommandResult<HealthReport> {
-        Err(CommandError::failed("the fake node has no health"))
-    }
-
-    async fn add_mirror(&self, _: AddMirrorRequest) -> CommandResult<MirrorChange> {
-        Err(CommandError::failed("the fake node has no mirrors"))
-    }
-
-    async fn remove_mirror(&self, _: SecretText) -> CommandResult<MirrorChange> {
-        Err(CommandError::failed("the fake node has no mirrors"))
-    }
-
-    async fn traffic(&self, _: TrafficRequest) -> CommandResult<TrafficReport> {
-        Ok(TrafficReport::default())
-    }
-
-    async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {
+    });
+    table.add_blocking(node, |_, _: TrafficCommand| Ok(TrafficReport::default()));
+    table.add_blocking(node, |_, ScrubCommand| {
         Ok(vec![VolumeScrubReport {
             damaged_packs: 0,
             repaired_packs: 0,
@@ -481,18 +414,15 @@ impl ControlApi for FakeNode {
             damaged: 2,
             seconds: 2.0,
         }])
-    }
-
-    async fn restart(&self, _program: PathBuf) -> CommandResult<()> {
-        Ok(())
-    }
-
-    async fn shutdown(&self) -> CommandResult<()> {
-        let stop = self.stop.clone();
+    });
+    table.add_blocking(node, |_, _: RestartCommand| Ok(()));
+    table.add_blocking(node, |this, ShutdownCommand| {
+        let stop = this.stop.clone();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(50)).await;
             stop.cancel();
         });
         Ok(())
-    }
+    });
+    table
 }

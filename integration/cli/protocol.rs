@@ -5,18 +5,37 @@ use std::os::unix::net::UnixListener;
 
 use cellfs::control::Command;
 use cellfs::control::client::ControlClient;
-use cellfs::control::wire::{
-    AddMirrorCommand, AdmitCommand, AwaitDrainCommand, ChangeObjectCommand, CheckoutCommand,
-    ChunkReadCommand, ConflictsCommand, ContentSlotCommand, CreateVolumeCommand,
-    DefaultBranchCommand, DetachCommand, DiffCommand, EntryOwnersCommand, EventQuery,
-    ForgetCommand, GcCommand, HandoverCommand, HealthCommand, IgnoreCommand, InviteCommand,
-    LayoutCommand, LeaveCommand, ListObjectsCommand, ListTokensCommand, ListVolumesCommand,
-    LocateCommand, LogCommand, LossesCommand, MembersCommand, MergesCommand, NewTokenCommand,
-    PathSlotCommand, PinCommand, PurgeCommand, ReadEntriesCommand, ReadOnlyInviteCommand,
-    ReceiveCommand, ReconnectCommand, RemoveMirrorCommand, ResolveCommand, RestartCommand,
-    RestoreCommand, RetentionCommand, RevokeTokenCommand, ScrubCommand, SendCommand,
-    ShutdownCommand, StatObjectCommand, StatusCommand, TagsCommand, TrafficCommand, UrlCommand,
-    WhereCommand, WriteEntryCommand,
+use cellfs::services::copies::commands::{
+    ContentSlotCommand, LayoutCommand, PathSlotCommand, PinCommand, ScrubCommand, TagsCommand,
+    WhereCommand,
+};
+use cellfs::services::events::commands::EventQuery;
+use cellfs::services::handover::commands::{
+    AwaitDrainCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
+};
+use cellfs::services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
+use cellfs::services::history::commands::{
+    CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
+    RestoreCommand,
+};
+use cellfs::services::levels::commands::{ChangeObjectCommand, LocateCommand};
+use cellfs::services::lifecycle::{DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs::services::members::commands::{
+    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand, ReconnectCommand,
+};
+use cellfs::services::messages::commands::{
+    EntryOwnersCommand, ReadEntriesCommand, ReceiveCommand, SendCommand, WriteEntryCommand,
+};
+use cellfs::services::mirrors::commands::{AddMirrorCommand, RemoveMirrorCommand};
+use cellfs::services::objects::commands::{
+    ChunkReadCommand, ListObjectsCommand, StatObjectCommand,
+};
+use cellfs::services::retention::commands::{GcCommand, PurgeCommand, RetentionCommand};
+use cellfs::services::tokens::commands::{
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, UrlCommand,
+};
+use cellfs::services::volumes::commands::{
+    CreateVolumeCommand, DefaultBranchCommand, IgnoreCommand, ListVolumesCommand,
 };
 use serde_json::{Map, Value};
 

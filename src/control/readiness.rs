@@ -20,12 +20,25 @@ use serde::{Deserialize, Serialize};
 
 use super::failure::{CommandError, CommandResult};
 use super::lines::LINE_BYTES_MAX;
-use super::wire::SyncProgress;
 
 /// Maximum number of lines queued for a slow starter. Further progress lines are dropped.
 const LINES_QUEUED: usize = 64;
 /// Timeout for writing the final line.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The progress of a fetch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncProgress {
+    /// Objects received.
+    pub objects_done: u64,
+    /// Total objects, or 0 while unknown.
+    pub objects_total: u64,
+    /// Bytes received.
+    pub bytes_done: u64,
+    /// The serving node's id.
+    #[serde(default)]
+    pub from: String,
+}
 
 /// The details printed for a ready node or a newly mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

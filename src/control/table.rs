@@ -19,6 +19,7 @@ use super::byte_stream::{self, ByteStream, ControlFrameReader};
 use super::command::{Command, WithDownload, WithProgress, WithUpload};
 use super::failure::{CommandError, CommandResult};
 use super::lines::{self, ProgressUpdate};
+use crate::base::jobs;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -72,7 +73,7 @@ impl CommandTable {
         handler: fn(&S, C) -> CommandResult<C::Answer>,
     ) {
         self.add(service, move |service, command: C| async move {
-            let task = tokio::task::spawn_blocking(move || handler(&service, command));
+            let task = jobs::run_blocking(move || handler(&service, command));
             (task.await).map_err(|e| CommandError::bug(format!("a task died: {e}")))?
         });
     }

@@ -6,9 +6,11 @@
 //! Invariant: a commit is durable before the log names it. Lock order: `recorder` < `marks`, and
 //! `recorder` < the locks of volumes and peers.
 
+pub mod commands;
 pub mod entry;
 pub mod log;
 pub(crate) mod render;
+pub mod reports;
 pub(crate) mod runs;
 pub(crate) mod segment;
 pub(crate) mod sightings;
@@ -25,8 +27,10 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::commands::{EventQuery, START_CURSOR};
 use self::entry::{CursorError, EventCursor, EventLogEntry, LoggedHeads, VolumeTransition};
 use self::log::{EVENT_LOG_BYTES_MAX, EventLog, EventLogError, NumberedEntry};
+use self::reports::EventPage;
 use self::sightings::is_reported_key;
 use self::tracker::MemberTracker;
 use crate::base::access::AccessGrant;
@@ -35,7 +39,6 @@ use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::{clock, jobs};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{EventPage, EventQuery, START_CURSOR};
 use crate::network::peers::PeerEvent;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;

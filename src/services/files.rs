@@ -54,8 +54,8 @@ use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use crate::base::id::VolumeName;
 use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::path::VolumePath;
-use crate::control::wire::LocateReport;
 use crate::fs::by_path::PathStatus;
+use crate::services::levels::reports::LocateReport;
 
 /// The longest that a write waits for the versions of other members before it is applied.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);

@@ -8,12 +8,14 @@
 //! Tasks: one, which sleeps while the node stays.
 
 pub(crate) mod availability;
+pub mod commands;
 pub(crate) mod forget;
 pub(crate) mod holdings;
 pub(crate) mod last_copies;
 pub(crate) mod leave;
 pub(crate) mod losses;
 pub(crate) mod pass;
+pub mod reports;
 pub mod rules;
 pub mod search;
 pub(crate) mod survivors;
@@ -32,6 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::reports::HandoverProgress;
 use self::rules::{HandoverGoal, HandoverWait, PassEnd, WaitVerdict};
 use self::survivors::list_survivors;
 use self::wire::HandoverRequest;
@@ -41,7 +44,6 @@ use crate::base::jobs;
 use crate::base::jobs::Jobs;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::HandoverProgress;
 use crate::network::peers::PeerEvent;
 use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;

@@ -1,5 +1,7 @@
 //! Handlers for the history and conflict commands.
 
+pub mod commands;
+pub mod reports;
 pub(crate) mod restore;
 #[cfg(test)]
 mod tests;
@@ -16,16 +18,17 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::commands::{
+    ConflictsCommand, DiffCommand, LogCommand, MergesCommand, RequestedResolution, ResolveCommand,
+};
+use self::reports::{
+    ChangeReport, ConflictCheckout, ConflictPage, DiffExport, LogEntry, MergesResponse,
+};
 use crate::base::config::NodeOptions;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
-    DiffRequest, LogEntry, LogRequest, MergesRequest, MergesResponse, PathRequest,
-    RequestedResolution, ResolveRequest,
-};
 use crate::fs::history_tip;
 use crate::model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use crate::model::history::{HistoryError, resolve};
@@ -36,7 +39,9 @@ use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
 use crate::services::retention::RetentionService;
 use crate::services::volumes::VolumeService;
+use crate::services::volumes::commands::PathRequest;
 use crate::services::volumes::commands::ref_conflicts;
+use crate::services::volumes::reports::ConflictReport;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::error::VolumeError;
 use crate::volume::{ChangeRequest, Volume};
@@ -111,7 +116,7 @@ impl HistoryService {
     /// Lists the commits of a file, a directory or a volume, newest first.
     pub(crate) async fn list_commits(
         self: &Arc<Self>,
-        what: LogRequest,
+        what: LogCommand,
     ) -> CommandResult<Vec<LogEntry>> {
         let v = self.volumes.require(what.volume.clone())?;
         let of = what.clone();
@@ -152,7 +157,7 @@ impl HistoryService {
         }
     }
 
-    pub(crate) fn conflicts(&self, what: &ConflictsRequest) -> CommandResult<ConflictPage> {
+    pub(crate) fn conflicts(&self, what: &ConflictsCommand) -> CommandResult<ConflictPage> {
         let v = self.volumes.require(what.volume.clone())?;
         let all = self
             .volumes
@@ -192,7 +197,7 @@ impl HistoryService {
         })
     }
 
-    pub(crate) fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+    pub(crate) fn resolve(&self, what: ResolveCommand) -> CommandResult<ChangeReport> {
         let v = self.volumes.require(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let path = what.of.path.clone();
@@ -303,7 +308,7 @@ impl HistoryService {
         })
     }
 
-    pub(crate) fn merges(&self, what: &MergesRequest) -> CommandResult<MergesResponse> {
+    pub(crate) fn merges(&self, what: &MergesCommand) -> CommandResult<MergesResponse> {
         let v = self.volumes.require(what.volume.clone())?;
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
@@ -317,7 +322,7 @@ impl HistoryService {
         Ok(found)
     }
 
-    pub(crate) fn diff(&self, what: &DiffRequest) -> CommandResult<DiffExport> {
+    pub(crate) fn diff(&self, what: &DiffCommand) -> CommandResult<DiffExport> {
         let v = self.volumes.require(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.view());
@@ -351,7 +356,7 @@ impl HistoryService {
     }
 
     /// Returns the history of a file, or `None` if the path is a directory.
-    pub(crate) fn file_log(&self, what: &LogRequest) -> CommandResult<Option<Vec<LogEntry>>> {
+    pub(crate) fn file_log(&self, what: &LogCommand) -> CommandResult<Option<Vec<LogEntry>>> {
         let v = self.volumes.require(what.volume.clone())?;
         let Some(path) = what.path.as_ref().filter(|p| !p.is_root()) else {
             return Ok(None);

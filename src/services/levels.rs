@@ -8,9 +8,11 @@
 //! with disk access on blocking threads.
 
 pub(crate) mod answer;
+pub mod commands;
 pub(crate) mod confirm;
 pub mod counting;
 pub(crate) mod objects;
+pub mod reports;
 pub(crate) mod sync;
 pub(crate) mod versions;
 pub(crate) mod wire;
@@ -20,8 +22,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use self::reports::LackingNode;
 use crate::base::id::NodeId;
-use crate::control::wire::LackingNode;
 use crate::network::peers::MemberInfo;
 use crate::network::request::RequestError;
 use crate::network::transfer::TransferService;

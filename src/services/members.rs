@@ -3,7 +3,7 @@
 //! The lowest service. [`reconnect`] applies `--join` on a member, and [`state_keys`] names what
 //! members gossip about themselves. Threads: any.
 
-pub(crate) mod commands;
+pub mod commands;
 pub(crate) mod join_target;
 pub(crate) mod reconnect;
 pub(crate) mod state_keys;

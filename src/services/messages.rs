@@ -4,7 +4,7 @@
 //! confirms or the time is up. If a live member has no link to the author, the message and that
 //! member's confirmation are flooded too. Runs on the I/O runtime.
 
-pub(crate) mod commands;
+pub mod commands;
 pub(crate) mod inbox;
 pub(crate) mod key_values;
 
@@ -20,6 +20,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::commands::{CellMessage, MessageCursor, MessagePage, SendCommand, SendReport};
 use self::inbox::{MessageInbox, PeerBroadcast};
 use self::key_values::current_members;
 use crate::base::config::NodeOptions;
@@ -27,7 +28,6 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, timeouts};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{CellMessage, MessageCursor, MessagePage, SendReport, SendRequest};
 use crate::gossip::limits;
 use crate::network::peers::MemberState;
 use crate::network::request::{PeerRequest, RequestKind, RequestTable};
@@ -167,7 +167,7 @@ impl MessageService {
     /// Broadcasts a message, and waits for confirmations. Too few confirmations are no error here.
     pub(crate) async fn send_message(
         self: &Arc<Self>,
-        request: SendRequest,
+        request: SendCommand,
     ) -> CommandResult<SendReport> {
         let (peers, state) = (self.members.require_peers()?, &self.state);
         let body = BASE64.decode(request.body.as_bytes());

@@ -5,6 +5,7 @@
 //! the worker alone pulls. No lock is held.
 
 pub mod address;
+pub mod commands;
 pub(crate) mod consent;
 pub mod cut;
 pub(crate) mod positions;
@@ -19,13 +20,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::address::MirrorAddress;
+use self::commands::{AddMirrorCommand, MirrorChange, MirrorStatus, SecretText};
 use self::schedule::choose_workers;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::ref_name::BRANCHES;
 use crate::base::{clock, ref_name};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 use crate::network::peers::{MemberInfo, MemberState};
 use crate::services::approval::ApprovalService;
 use crate::services::events::EventService;
@@ -223,7 +224,7 @@ impl MirrorService {
 
     pub(crate) async fn add_mirror(
         self: &Arc<Self>,
-        request: AddMirrorRequest,
+        request: AddMirrorCommand,
     ) -> CommandResult<MirrorChange> {
         let volume = request
             .volume

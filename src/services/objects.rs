@@ -12,7 +12,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod chunk_reads;
-pub(crate) mod commands;
+pub mod commands;
 pub(crate) mod find;
 pub(crate) mod spread;
 
@@ -24,13 +24,13 @@ use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
 use self::catalog::{CatalogEntry, ObjectCatalog, ObjectFate};
+use self::commands::{AddCommand, AddResponse, ObjectQuery, ObjectStat};
 use self::spread::CatalogSync;
 use crate::base::cid::Cid;
 use crate::base::content::ContentReader;
 use crate::base::id::Oid;
 use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 use crate::network::request::RequestTable;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
@@ -156,10 +156,10 @@ impl ObjectService {
             .await
     }
 
-    /// See [`crate::control::node::ControlApi::add`].
+    /// Stores content and waits until the content is durable.
     pub(crate) async fn add(
         self: &Arc<Self>,
-        what: AddRequest,
+        what: AddCommand,
         bytes: &mut dyn ByteStream,
     ) -> CommandResult<AddResponse> {
         let volume = self.volumes.require(what.volume)?;
@@ -215,7 +215,7 @@ impl ObjectService {
         Ok(())
     }
 
-    /// See [`crate::control::node::ControlApi::get`].
+    /// Looks up content by id. Returns the length and a stream.
     pub(crate) async fn get(
         self: &Arc<Self>,
         what: ObjectQuery,
@@ -311,7 +311,7 @@ impl ObjectService {
         Ok((object, false))
     }
 
-    /// See [`crate::control::node::ControlApi::object`].
+    /// Returns the metadata of stored content.
     pub(crate) async fn object(self: &Arc<Self>, what: ObjectQuery) -> CommandResult<ObjectStat> {
         let volume = self.volumes.require(what.volume)?;
         let id = what.id;

@@ -5,6 +5,7 @@ pub(crate) mod fetch;
 pub(crate) mod fetch_handle;
 pub(crate) mod lag;
 pub(crate) mod previews;
+pub mod reports;
 pub(crate) mod segments;
 pub(crate) mod serve;
 pub(crate) mod traffic;

@@ -11,7 +11,7 @@
 //! version index, then the ledger.
 
 pub(crate) mod clocks;
-pub(crate) mod commands;
+pub mod commands;
 pub(crate) mod consent;
 pub(crate) mod gc;
 pub(crate) mod history;
@@ -22,6 +22,7 @@ pub(crate) mod local_history;
 pub(crate) mod majority;
 pub(crate) mod presence;
 pub(crate) mod purge;
+pub mod reports;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
@@ -35,13 +36,13 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use self::presence::LedgerStore;
+use self::reports::{ContentAmount, ExpiryReport};
 use self::survey::ContentSurvey;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, Oid};
 use crate::base::jobs::Jobs;
 use crate::base::{clock, jobs};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ContentAmount, ExpiryReport};
 use crate::network::request::RequestTable;
 use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;

@@ -4,7 +4,7 @@
 //! this node only, and are stored in the state directory, readable only by the owner.
 
 pub(crate) mod address;
-pub(crate) mod commands;
+pub mod commands;
 pub mod named;
 
 use std::io;

@@ -4,11 +4,12 @@
 //! Threads: any, but opening blocks.
 
 pub(crate) mod attribute_warnings;
-pub(crate) mod commands;
+pub mod commands;
 pub mod git_setup;
 pub(crate) mod large_file_index;
 pub(crate) mod local_paths;
 pub(crate) mod publish;
+pub mod reports;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,11 +20,11 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
+use self::reports::MountStatus;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::MountStatus;
 use crate::model::history::VolumeHistory;
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::SETTINGS_KEY;

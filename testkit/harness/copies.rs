@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cellfs::control::wire::{FilePlacement, PinReport, PlacementReport};
+use cellfs::services::copies::reports::{FilePlacement, PinReport, PlacementReport};
 
 use super::{RunningNode, wait_until};
 

@@ -33,7 +33,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use cellfs::control::client::ControlClient;
-use cellfs::control::wire::{NodeStatus, StatusCommand, VolumeStatus};
+use cellfs::services::health::commands::StatusCommand;
+use cellfs::services::health::reports::{NodeStatus, VolumeStatus};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;

@@ -18,11 +18,11 @@ use super::{ApiGateway, ApiResponse};
 use crate::base::content::ContentReader;
 use crate::base::listing::ListingPage;
 use crate::base::precondition::ConditionVerdict;
-use crate::control::wire::ReplicaReport;
 use crate::interfaces::http::{
     self, ResponseBody, build_response, parse_conditions, requested_range, set_header, stream_range,
 };
 use crate::services::files::{StoredContent, WriteReceipt};
+use crate::services::levels::reports::ReplicaReport;
 
 pub(super) const NODE_HEADER: HeaderName = HeaderName::from_static("cellfs-node");
 const TIMING_HEADER: HeaderName = HeaderName::from_static("server-timing");

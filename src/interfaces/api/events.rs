@@ -17,9 +17,10 @@ use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::path::VolumePath;
-use crate::control::wire::{EventPage, EventQuery};
 use crate::interfaces::http::{self, build_response};
 use crate::services::events::EventService;
+use crate::services::events::commands::EventQuery;
+use crate::services::events::reports::EventPage;
 use crate::services::files::{ClientCredentials, Files};
 
 /// Open streams per node. Each holds one of the port's connections.

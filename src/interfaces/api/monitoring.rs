@@ -5,8 +5,8 @@ use hyper::{Method, StatusCode};
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::control::wire::HealthColor;
 use crate::interfaces::http::{build_response, host_is_localhost_or_ip, traffic_bytes};
+use crate::services::handover::reports::HealthColor;
 
 /// Returns a method as a label. Clients can invent methods, and must not add series that way.
 pub(super) fn method_label(method: &Method) -> &'static str {

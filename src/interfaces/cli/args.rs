@@ -10,7 +10,7 @@ use crate::base::id::VolumeName;
 use crate::control::Command;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::ObjectQuery;
+use crate::services::objects::commands::ObjectQuery;
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct StateArgs {

@@ -16,10 +16,12 @@ use super::volume_paths::{resolve_path, resolve_target, to_volume_path};
 use crate::base::text_file;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    ChangeReport, CheckoutCommand, ConflictCheckout, ConflictReport, ConflictsCommand,
-    MergesCommand, PathRequest, RequestedResolution, ResolveCommand, VersionReport,
+use crate::services::history::commands::{
+    CheckoutCommand, ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand,
 };
+use crate::services::history::reports::{ChangeReport, ConflictCheckout};
+use crate::services::volumes::commands::PathRequest;
+use crate::services::volumes::reports::{ConflictReport, VersionReport};
 
 /// The conflict markers used while editing.
 const MARKS: [&str; 3] = ["<<<<<<< ", "=======", ">>>>>>> "];

@@ -15,10 +15,11 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::duration;
 use crate::base::readable::{format_bytes, format_seconds};
 use crate::control::failure::CommandResult;
-use crate::control::wire::{
-    AwaitDrainCommand, ContentSlotCommand, FileTotal, LayoutChange, LayoutCommand, LayoutReport,
-    PathSlotCommand, PlannedNode,
+use crate::services::copies::commands::{
+    ContentSlotCommand, LayoutChange, LayoutCommand, PathSlotCommand, PlannedNode,
 };
+use crate::services::copies::reports::{FileTotal, LayoutReport};
+use crate::services::handover::commands::AwaitDrainCommand;
 
 #[derive(Debug, Args)]
 pub(super) struct ReplicasArgs {

@@ -21,10 +21,9 @@ use crate::base::readable::format_count;
 use crate::base::{calendar, clock};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{
-    ChangeReport, DiffCommand, DiffExport, LogCommand, LogEntry, RestoreCommand, SkippedPath,
-    StatusCommand,
-};
+use crate::services::health::commands::StatusCommand;
+use crate::services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
+use crate::services::history::reports::{ChangeReport, DiffExport, LogEntry, SkippedPath};
 
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {

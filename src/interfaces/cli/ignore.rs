@@ -6,7 +6,7 @@ use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_line, print_omitted};
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
-use crate::control::wire::IgnoreCommand;
+use crate::services::volumes::commands::IgnoreCommand;
 
 #[derive(Debug, Args)]
 pub(super) struct IgnoreArgs {

@@ -30,7 +30,7 @@ use crate::base::sync::lock;
 use crate::base::text_file;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::AddCommand;
+use crate::services::objects::commands::AddCommand;
 
 /// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;

@@ -7,7 +7,9 @@ use clap::{Args, Subcommand};
 use super::args::{OutputArgs, StateArgs};
 use super::output::{TextTable, print_json, print_json_list, print_line, print_raw};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{EntryOwnersCommand, ReadEntriesCommand, WriteEntryCommand};
+use crate::services::messages::commands::{
+    EntryOwnersCommand, ReadEntriesCommand, WriteEntryCommand,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KeyValueSubcommand {

@@ -10,9 +10,9 @@ use super::output::{
 use super::volume_paths::{PathArgs, resolve_path, resolve_target};
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    FilePlacement, PathRequest, PinCommand, PinReport, PlacementReport, TagsCommand, WhereCommand,
-};
+use crate::services::copies::commands::{PinCommand, TagsCommand, WhereCommand};
+use crate::services::copies::reports::{FilePlacement, PinReport, PlacementReport};
+use crate::services::volumes::commands::PathRequest;
 
 fn query_placement(args: &PathArgs) -> CommandResult<PlacementReport> {
     let mut client = args.show.connect()?;

@@ -11,10 +11,12 @@ use super::output::{confirm, print_line, print_note};
 use super::umount::stop_node;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{
-    ForgetCommand, HandoverCommand, HandoverProgress, LAST_MEMBER, LeaveCommand, LossesCommand,
-    MembersCommand, StatusCommand,
+use crate::services::handover::commands::{
+    ForgetCommand, HandoverCommand, LAST_MEMBER, LeaveCommand, LossesCommand,
 };
+use crate::services::handover::reports::HandoverProgress;
+use crate::services::health::commands::StatusCommand;
+use crate::services::members::commands::MembersCommand;
 
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

@@ -11,7 +11,8 @@ use super::volume_paths::{PathArgs, resolve_path};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{LocateCommand, ReplicaReport, SyncCommand};
+use crate::services::levels::commands::{LocateCommand, SyncCommand};
+use crate::services::levels::reports::ReplicaReport;
 
 #[derive(Debug, Args)]
 pub(super) struct SyncArgs {

@@ -4,7 +4,9 @@ use super::args::OutputArgs;
 use super::output::{TextTable, print_json_list, print_line};
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
-use crate::control::wire::{GcCommand, ScrubCommand, VolumeGcReport};
+use crate::services::copies::commands::ScrubCommand;
+use crate::services::retention::commands::GcCommand;
+use crate::services::retention::reports::VolumeGcReport;
 
 pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
     let done = args.call(&GcCommand)?;

@@ -6,7 +6,9 @@ use super::args::{OutputArgs, StateArgs};
 use super::output::{TextTable, format_time, print_json_list, print_line, print_note, short_id};
 use crate::base::duration;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand};
+use crate::services::members::commands::{
+    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+};
 
 pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
     let members = args.call(&MembersCommand)?;

@@ -11,8 +11,8 @@ use super::output::{print_json, print_line, print_names, print_note, print_raw};
 use super::watch::call_when_running;
 use crate::base::duration;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{CellMessage, ReceiveCommand, SendCommand};
 use crate::gossip::limits::BODY_BYTES_MAX;
+use crate::services::messages::commands::{CellMessage, ReceiveCommand, SendCommand};
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(100);
 const POLL_PAUSE: Duration = Duration::from_millis(250);

@@ -11,8 +11,9 @@ use super::output::{
 };
 use super::paths::quoted;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, SecretText, StatusCommand,
+use crate::services::health::commands::StatusCommand;
+use crate::services::mirrors::commands::{
+    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, SecretText,
 };
 
 #[derive(Debug, Subcommand)]

@@ -21,9 +21,11 @@ use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeou
 use crate::base::sha256::Sha256Hasher;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{
-    AddCommand, CatalogObject, ChangeObjectCommand, GetCommand, ListObjectsCommand, ObjectChange,
-    ObjectPage, ObjectQuery, ReplicaReport, StatObjectCommand,
+use crate::services::levels::commands::{ChangeObjectCommand, ObjectChange};
+use crate::services::levels::reports::ReplicaReport;
+use crate::services::objects::commands::{
+    AddCommand, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectQuery,
+    StatObjectCommand,
 };
 
 /// The file name meaning standard input or output.

@@ -13,7 +13,8 @@ use super::output::{
 use super::volume_paths::resolve_target;
 use crate::base::readable::format_bytes;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ListedPurge, PurgeCommand, PurgeReport};
+use crate::services::retention::commands::PurgeCommand;
+use crate::services::retention::reports::{ListedPurge, PurgeReport};
 
 #[derive(Debug, Args)]
 pub(super) struct PurgeArgs {

@@ -9,7 +9,9 @@ use crate::base::readable::format_count;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
-use crate::control::wire::{NodeStatus, RestartCommand, StatusCommand};
+use crate::services::health::commands::StatusCommand;
+use crate::services::health::reports::NodeStatus;
+use crate::services::lifecycle::RestartCommand;
 
 /// Time allowed for the successor to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,9 +12,8 @@ use crate::base::duration;
 use crate::base::readable::{format_bytes, format_count};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    KeptContent, PolicyChange, PolicyLoss, RetentionCommand, RetentionReport,
-};
+use crate::services::retention::commands::{PolicyChange, RetentionCommand};
+use crate::services::retention::reports::{KeptContent, PolicyLoss, RetentionReport};
 
 const WHOLE_POLICY: &str =
     "The flags of one command are the whole policy: omitted flags keep nothing.

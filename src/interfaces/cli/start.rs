@@ -25,7 +25,9 @@ use crate::control::readiness::{
     ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
 };
 use crate::control::restart::takes_over;
-use crate::control::wire::{AttachCommand, ReconnectCommand, StatusCommand};
+use crate::services::health::commands::StatusCommand;
+use crate::services::lifecycle::AttachCommand;
+use crate::services::members::commands::ReconnectCommand;
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";

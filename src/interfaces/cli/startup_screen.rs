@@ -9,8 +9,8 @@ use super::output::{confirm, or_text, print_line, print_note, print_raw};
 use super::paths::quoted;
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
+use crate::control::readiness::SyncProgress;
 use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
-use crate::control::wire::SyncProgress;
 
 /// Delay before showing progress.
 const INITIAL_DELAY: Duration = Duration::from_millis(250);

@@ -16,10 +16,9 @@ use super::traffic::{describe_backlogs, describe_limits};
 use crate::base::jobs::JobReport;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{
-    HealthColor, HealthCommand, HealthReport, NodeStatus, StatusCommand, TrafficCommand,
-    VolumeStatus,
-};
+use crate::services::handover::reports::HealthColor;
+use crate::services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
+use crate::services::health::reports::{HealthReport, NodeStatus, VolumeStatus};
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {

@@ -14,7 +14,7 @@ use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::duration;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
+use crate::services::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenResponse, TokenSummary,
 };
 

@@ -7,7 +7,9 @@ use super::output::{or_text, print_json, print_line};
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{Backlog, TrafficCommand, TrafficReport};
+use crate::services::health::commands::TrafficCommand;
+use crate::services::health::reports::TrafficReport;
+use crate::services::replication::reports::Backlog;
 
 #[derive(Debug, Args)]
 pub(super) struct RateArgs {

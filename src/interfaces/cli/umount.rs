@@ -13,7 +13,7 @@ use super::paths::quoted;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
-use crate::control::wire::{DetachCommand, ShutdownCommand};
+use crate::services::lifecycle::{DetachCommand, ShutdownCommand};
 
 /// Timeout for the node's shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,7 +11,9 @@ use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{MountStatus, PathRequest, StatusCommand};
+use crate::services::health::commands::StatusCommand;
+use crate::services::volumes::commands::PathRequest;
+use crate::services::volumes::reports::MountStatus;
 
 #[derive(Debug, Args)]
 pub(super) struct PathArgs {

@@ -6,8 +6,9 @@ use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_json_list, print_line};
 use crate::base::id::VolumeName;
 use crate::control::failure::CommandResult;
-use crate::control::wire::{
-    CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand, UrlCommand,
+use crate::services::tokens::commands::UrlCommand;
+use crate::services::volumes::commands::{
+    CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand,
 };
 
 #[derive(Debug, Subcommand)]

@@ -20,7 +20,9 @@ use crate::base::readable::format_bytes;
 use crate::base::{durable, duration, text_file};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{CellEvent, EventDetail, EventQuery, StatusCommand};
+use crate::services::events::commands::EventQuery;
+use crate::services::events::reports::{CellEvent, EventDetail};
+use crate::services::health::commands::StatusCommand;
 
 /// How long one request waits for an event.
 const WAIT_S: u64 = 100;

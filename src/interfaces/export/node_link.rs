@@ -17,9 +17,9 @@ use crate::base::id::{Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{
-    ChunkReadCommand, DefaultBranchCommand, GetCommand, ObjectQuery, PathRequest, SyncCommand,
-};
+use crate::services::levels::commands::SyncCommand;
+use crate::services::objects::commands::{ChunkReadCommand, GetCommand, ObjectQuery};
+use crate::services::volumes::commands::{DefaultBranchCommand, PathRequest};
 use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::manifest::PositionedChunk;
 

@@ -8,8 +8,8 @@ use super::{FuseMount, MountError};
 use crate::base::mount_options::MountOptions;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::MountStatus;
 use crate::services::volumes::MountedFolders;
+use crate::services::volumes::reports::MountStatus;
 use crate::volume::Volume;
 
 impl From<MountError> for CommandError {

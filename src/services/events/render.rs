@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::EventService;
+use super::commands::EventQuery;
 use super::entry::{EventCursor, EventLogEntry, LoggedHeads, MemberChange, VolumeTransition};
 use super::log::NumberedEntry;
+use super::reports::{
+    CellEvent, ChangedPath, ConflictEvent, EventDetail, EventPage, MemberEvent, NewConflictCopy,
+    VersionEvent,
+};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::control::wire::{
-    CellEvent, ChangedPath, ConflictEvent, EventDetail, EventPage, EventQuery, MemberEvent,
-    NewConflictCopy, VersionEvent,
-};
 use crate::volume::changes::PathDifference;
 use crate::volume::error::VolumeError;
 use crate::volume::view::View;

@@ -13,9 +13,9 @@ use crate::base::access::AccessGrant;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
-use crate::control::wire::{LocateReport, ReplicaReport};
 use crate::fs::by_path::{PathChange, PathStatus};
 use crate::services::approval::WriteProposal;
+use crate::services::levels::reports::{LocateReport, ReplicaReport};
 
 #[async_trait]
 pub(super) trait FilesBackend: Send + Sync {

@@ -7,7 +7,7 @@ use super::upload::ReceivedBody;
 use crate::base::access::AccessGrant;
 use crate::base::consistency::ConsistencyDemand;
 use crate::base::id::{NodeId, VolumeName};
-use crate::control::wire::ReplicaReport;
+use crate::services::levels::reports::ReplicaReport;
 
 /// What a client has shown to a gateway.
 #[derive(Clone)]

@@ -11,9 +11,9 @@ use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 use crate::control::failure::CommandError;
-use crate::control::wire::ReplicaReport;
 use crate::fs::by_path::{PathError, PathRefusal};
 use crate::model::history::HistoryError;
+use crate::services::levels::reports::ReplicaReport;
 use crate::services::volumes::large_file_index::LargeFileIndexError;
 use crate::volume::error::VolumeError;
 

@@ -16,10 +16,10 @@ use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 use crate::base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
 use crate::base::path::VolumePath;
-use crate::control::wire::ObjectQuery;
 use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::services::objects::SharedObjectBytes;
 use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::services::objects::commands::ObjectQuery;
 use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 

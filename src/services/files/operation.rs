@@ -14,9 +14,9 @@ use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
 use crate::base::listing::{EntryDescription, ListingPage, ListingQuery};
 use crate::base::path::VolumePath;
-use crate::control::wire::ReplicaReport;
 use crate::fs::by_path::{PathChange, PathEdit};
 use crate::services::approval::WriteProposal;
+use crate::services::levels::reports::ReplicaReport;
 
 /// What a client reads.
 #[derive(Debug, Serialize, Deserialize)]

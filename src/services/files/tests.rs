@@ -19,12 +19,12 @@ use crate::base::id::NodeId;
 use crate::base::listing::EntryDescription;
 use crate::base::precondition::RequestConditions;
 use crate::base::sync::lock;
-use crate::control::wire::ReplicaReport;
 use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use crate::network::request::{RequestStreams, RequestTable, assert_request_bytes};
 use crate::network::test_kit::TestMember;
 use crate::services::approval::WriteProposal;
 use crate::services::levels::counting::rank_owners;
+use crate::services::levels::reports::ReplicaReport;
 
 const SENDER: NodeId = NodeId([1; 32]);
 const LEADER: NodeId = NodeId([2; 32]);

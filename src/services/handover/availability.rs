@@ -10,6 +10,7 @@ use futures::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::reports::{HealthColor, HealthReason};
 use super::search::{ContentSafety, CopySearch};
 use super::survivors::visit_current;
 use super::wire::{ContentName, UnavailableRequest};
@@ -17,7 +18,6 @@ use super::{HandoverService, holdings};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{HealthColor, HealthReason};
 use crate::network::peers::limit_silence;
 use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryItem;

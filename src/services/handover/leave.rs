@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::HandoverService;
+use super::commands::LAST_MEMBER;
 use super::rules::HandoverGoal;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::LAST_MEMBER;
 use crate::services::blocking::Blocking;
 use crate::services::handover;
 

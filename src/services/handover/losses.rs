@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
+use super::reports::LossReport;
 use super::survivors::{describe_local_history, list_survivors};
 use super::wire::{ContentName, LossesRequest};
 use super::{HandoverService, holdings};
@@ -15,7 +16,6 @@ use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::LossReport;
 use crate::network::peers::limit_silence;
 use crate::network::replicator::HeadAnnouncement;
 use crate::services::blocking::Blocking;

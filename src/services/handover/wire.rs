@@ -9,13 +9,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::holdings::BATCH_MAX;
+use super::reports::LossReport;
 use super::take::{CommitHolding, TakeAnswer, TakeOffer};
 use super::{HandoverService, HandoverStatus, availability, holdings, losses, own_status, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
-use crate::control::wire::LossReport;
 use crate::network::replicator::exchange::oid_to_bytes;
 use crate::network::request::{
     JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable,

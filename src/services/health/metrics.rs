@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::HealthService;
+use super::reports::NodeStatus;
 use crate::base::jobs::{JobReport, JobState};
 use crate::base::metrics::MetricsPage;
 use crate::control::failure::CommandResult;
-use crate::control::wire::NodeStatus;
 use crate::services::blocking::Blocking;
 use crate::services::replication;
 

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::HealthService;
+use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
 use crate::base::id::NodeId;
-use crate::control::wire::{
-    HeadStatus, NodeStatus, PeerStatus, TransferSource, TransferStatus, VolumeStatus,
-};
 use crate::network::peers;
 use crate::network::peers::{MemberState, PeerRefusal};
 use crate::services::handover;
 use crate::services::members::commands::state_name;
 use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
+use crate::services::replication::reports::PeerStatus;
 use crate::volume::Volume;
 
 /// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::HealthService;
+use super::commands::TrafficCommand;
+use super::reports::{MemberBacklog, TrafficReport};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, TrafficRequest};
 use crate::network::request::RequestError;
 use crate::services::blocking::Blocking;
+use crate::services::replication::reports::{Backlog, PeerStatus};
 use crate::services::replication::traffic::{own_backlog, store_pause};
 use crate::services::replication::wire::BacklogRequest;
 
@@ -42,28 +44,30 @@ pub(crate) async fn member_backlogs(
     Ok(join_all(asks).await.into_iter().flatten().collect())
 }
 
-/// Serves a command.
-pub(crate) async fn handle(
-    service: &Arc<HealthService>,
-    request: TrafficRequest,
-) -> CommandResult<TrafficReport> {
-    let (peers, mut report) = (service.members.require_peers()?, TrafficReport::default());
-    match request {
-        TrafficRequest::Settings => {}
-        TrafficRequest::Progress => {
-            report.sending = member_backlogs(service, |_| true).await?;
-            report.receiving = own_backlog(&service.replication);
+impl HealthService {
+    /// Pauses, limits or describes the traffic with other nodes.
+    pub(super) async fn control_traffic(
+        self: &Arc<Self>,
+        request: TrafficCommand,
+    ) -> CommandResult<TrafficReport> {
+        let (peers, mut report) = (self.members.require_peers()?, TrafficReport::default());
+        match request {
+            TrafficCommand::Settings => {}
+            TrafficCommand::Progress => {
+                report.sending = member_backlogs(self, |_| true).await?;
+                report.receiving = own_backlog(&self.replication);
+            }
+            TrafficCommand::Pause(is_paused) => {
+                let store = move |this: &Arc<Self>| {
+                    store_pause(this.options.state.as_path(), is_paused)
+                        .map_err(CommandError::failed)
+                };
+                self.blocking(store).await?;
+                peers.set_paused(is_paused);
+            }
+            TrafficCommand::Limit(limits) => peers.set_rate_limits(limits),
         }
-        TrafficRequest::Pause(is_paused) => {
-            let store = move |service: &Arc<HealthService>| {
-                store_pause(service.options.state.as_path(), is_paused)
-                    .map_err(CommandError::failed)
-            };
-            service.blocking(store).await?;
-            peers.set_paused(is_paused);
-        }
-        TrafficRequest::Limit(limits) => peers.set_rate_limits(limits),
+        (report.paused, report.limits) = (peers.is_paused(), peers.rate_limits());
+        Ok(report)
     }
-    (report.paused, report.limits) = (peers.is_paused(), peers.rate_limits());
-    Ok(report)
 }

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::HistoryService;
+use super::commands::RestoreCommand;
+use super::reports::{ChangeReport, SkipReason, SkippedPath};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ChangeReport, RestoreRequest, SkipReason, SkippedPath};
 use crate::fs::history_tip;
 use crate::model::history::HistoryResult;
 use crate::model::history::restore::RestoreSource;
@@ -122,7 +123,7 @@ impl RestorableContent {
     fn list_large(
         &self,
         service: &HistoryService,
-        request: &RestoreRequest,
+        request: &RestoreCommand,
     ) -> CommandResult<BTreeSet<Oid>> {
         let mut n = 0;
         let mut unused_id = || {
@@ -242,7 +243,7 @@ fn refusal(path: &VolumePath, spec: &str, reason: SkipReason) -> CommandError {
 fn refuse_filtered_tree(
     volume: &Volume,
     past: &VolumeSnapshot,
-    request: &RestoreRequest,
+    request: &RestoreCommand,
 ) -> CommandResult<()> {
     let commit = past
         .plain_commit()
@@ -259,97 +260,96 @@ fn refuse_filtered_tree(
     Ok(())
 }
 
-/// Restores what can be read of a path, and reports the rest.
-pub(crate) fn restore(
-    service: &HistoryService,
-    request: &RestoreRequest,
-) -> CommandResult<ChangeReport> {
-    let volume = service.volumes.require(request.of.volume.clone())?;
-    let (history, path, spec) = (
-        service.volumes.history(&volume),
-        request.of.path.clone(),
-        request.at.clone(),
-    );
-    // Resolve the time before committing pending writes, so `1s` means a second before the command.
-    let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
-    refuse_filtered_tree(&volume, &past, request)?;
-    volume.flush_path(&path).map_err(CommandError::failed)?;
-    // A git commit says nothing about the files that clones do not see, so those stay.
-    let past = match past.plain_commit().is_some()
-        && past.find(&path)?.is_some_and(|it| it.dir.is_some())
-    {
-        true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))
-            .map_err(CommandError::failed)?,
-        false => past,
-    };
-    let mut hidden = HashSet::new();
-    let local_entries = volume.local_entries().map_err(CommandError::failed)?;
-    for local in local_entries.into_iter().filter_map(|it| it.path) {
-        if path.starts_with(&local) {
-            return Err(refusal(&path, &spec, SkipReason::Local));
-        }
-        hidden.extend(past.find(&local)?.as_ref().map(key_of));
-    }
-    let mut content = RestorableContent {
-        volume: volume.clone(),
-        past,
-        hidden,
-        pointers: HashMap::new(),
-        large: None,
-    };
-    content.follow_pointers(service, &path)?;
-    let heads = content.list_large(service, request)?;
-    // Held content counts as in use, so what has expired is noted first.
-    if !heads.is_empty() {
-        service.retention.refresh_expired(&volume)?;
-    }
-    let expired: HashSet<Oid> = heads
-        .iter()
-        .copied()
-        .filter(|it| volume.has_expired(it))
-        .collect();
-    let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
-    content.large = Some(verify_large(service, &volume, heads, &expired));
-    let made = volume.apply_changes(move |view, stage, mint| {
-        let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
-            stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
-            Ok(())
-        };
-        let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
-        let source = content.source(&spec, &is_readable);
-        let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
-        let mut skipped = content.list_skipped((&source, &path), &plan.skipped)?;
-        if let [only] = skipped.as_slice()
-            && only.path == path
+impl HistoryService {
+    /// Restores what can be read of a path, and reports the rest.
+    pub(super) fn restore(&self, request: &RestoreCommand) -> CommandResult<ChangeReport> {
+        let volume = self.volumes.require(request.of.volume.clone())?;
+        let (history, path, spec) = (
+            self.volumes.history(&volume),
+            request.of.path.clone(),
+            request.at.clone(),
+        );
+        // Resolve the time before committing pending writes, so `1s` means a second before the command.
+        let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
+        refuse_filtered_tree(&volume, &past, request)?;
+        volume.flush_path(&path).map_err(CommandError::failed)?;
+        // A git commit says nothing about the files that clones do not see, so those stay.
+        let past = match past.plain_commit().is_some()
+            && past.find(&path)?.is_some_and(|it| it.dir.is_some())
         {
-            return Err(refusal(&path, &spec, only.reason));
-        }
-        let (count, mut bytes) = (skipped.len(), 0);
-        skipped.retain(|it| {
-            bytes += it.path.as_bytes().len() + 32;
-            bytes <= REPORTED_BYTES_MAX
-        });
-        let shown = match path.is_root() {
-            true => "all".to_owned(),
-            false => path.to_string(),
+            true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))
+                .map_err(CommandError::failed)?,
+            false => past,
         };
-        Ok(ChangeRequest {
-            message: format!("restore {shown} as of {spec}"),
-            output: ChangeReport {
-                path,
-                commit: None,
-                made: plan.made,
-                changed: plan.changed,
-                removed: plan.removed,
-                more_skipped: (count - skipped.len()) as u64,
-                skipped,
-            },
-            changes: plan.changes,
+        let mut hidden = HashSet::new();
+        let local_entries = volume.local_entries().map_err(CommandError::failed)?;
+        for local in local_entries.into_iter().filter_map(|it| it.path) {
+            if path.starts_with(&local) {
+                return Err(refusal(&path, &spec, SkipReason::Local));
+            }
+            hidden.extend(past.find(&local)?.as_ref().map(key_of));
+        }
+        let mut content = RestorableContent {
+            volume: volume.clone(),
+            past,
+            hidden,
+            pointers: HashMap::new(),
+            large: None,
+        };
+        content.follow_pointers(self, &path)?;
+        let heads = content.list_large(self, request)?;
+        // Held content counts as in use, so what has expired is noted first.
+        if !heads.is_empty() {
+            self.retention.refresh_expired(&volume)?;
+        }
+        let expired: HashSet<Oid> = heads
+            .iter()
+            .copied()
+            .filter(|it| volume.has_expired(it))
+            .collect();
+        let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
+        content.large = Some(verify_large(self, &volume, heads, &expired));
+        let made = volume.apply_changes(move |view, stage, mint| {
+            let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
+                stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
+                Ok(())
+            };
+            let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
+            let source = content.source(&spec, &is_readable);
+            let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
+            let mut skipped = content.list_skipped((&source, &path), &plan.skipped)?;
+            if let [only] = skipped.as_slice()
+                && only.path == path
+            {
+                return Err(refusal(&path, &spec, only.reason));
+            }
+            let (count, mut bytes) = (skipped.len(), 0);
+            skipped.retain(|it| {
+                bytes += it.path.as_bytes().len() + 32;
+                bytes <= REPORTED_BYTES_MAX
+            });
+            let shown = match path.is_root() {
+                true => "all".to_owned(),
+                false => path.to_string(),
+            };
+            Ok(ChangeRequest {
+                message: format!("restore {shown} as of {spec}"),
+                output: ChangeReport {
+                    path,
+                    commit: None,
+                    made: plan.made,
+                    changed: plan.changed,
+                    removed: plan.removed,
+                    more_skipped: (count - skipped.len()) as u64,
+                    skipped,
+                },
+                changes: plan.changes,
+            })
+        });
+        let (report, commit) = made.map_err(CommandError::failed)??;
+        Ok(ChangeReport {
+            commit: commit.map(|it| it.to_string()),
+            ..report
         })
-    });
-    let (report, commit) = made.map_err(CommandError::failed)??;
-    Ok(ChangeReport {
-        commit: commit.map(|it| it.to_string()),
-        ..report
-    })
+    }
 }

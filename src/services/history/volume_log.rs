@@ -5,10 +5,10 @@
 use std::collections::HashSet;
 
 use super::cut_entry;
+use super::reports::LogEntry;
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::control::failure::CommandResult;
-use crate::control::wire::LogEntry;
 use crate::fs::history_tip;
 use crate::model::history::VolumeHistory;
 use crate::volume::Volume;

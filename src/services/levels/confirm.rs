@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use super::counting::{ReplicaState, ReplicaTally};
+use super::reports::ReplicaReport;
 use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use super::{
     LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking,
@@ -23,8 +24,7 @@ use crate::base::interrupt;
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::node::SyncObserver;
-use crate::control::wire::ReplicaReport;
+use crate::control::table::ProgressSender;
 use crate::fs::by_path::PathResult;
 use crate::fs::history_tip;
 use crate::model::record::model::FileKind;
@@ -111,7 +111,7 @@ impl LevelService {
         claim: &ReplicaClaim,
         level: ConsistencyLevel,
         deadline: Instant,
-        observer: Option<&SyncObserver>,
+        observer: Option<&ProgressSender<ReplicaReport>>,
     ) -> ReplicaReport {
         let mut worst: Option<ReplicaReport> = None;
         for items in claim.items.chunks(ITEMS_MAX) {
@@ -138,7 +138,7 @@ impl LevelService {
         claim: Arc<ReplicaClaim>,
         level: ConsistencyLevel,
         deadline: Instant,
-        observer: Option<&SyncObserver>,
+        observer: Option<&ProgressSender<ReplicaReport>>,
     ) -> ReplicaReport {
         let members = self.roles.hosts_of(&claim.volume);
         let ids: Vec<NodeId> = members.iter().map(|member| member.node).collect();

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::LevelService;
+use super::commands::ObjectChange;
+use super::reports::ReplicaReport;
 use super::wire::{ReplicaClaim, ReplicaItem};
 use crate::base::cid::Cid;
 use crate::base::consistency::ConsistencyDemand;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ObjectChange, ObjectQuery, ReplicaReport};
 use crate::services::objects::catalog::ObjectFate;
+use crate::services::objects::commands::ObjectQuery;
 use crate::storage::chunk::Sha256;
 
 impl LevelService {

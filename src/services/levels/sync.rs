@@ -7,11 +7,12 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::LevelService;
+use super::commands::SyncCommand;
+use super::reports::ReplicaReport;
 use super::wire::{ReplicaClaim, ReplicaItem};
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::node::SyncObserver;
-use crate::control::wire::{ReplicaReport, SyncRequest};
+use crate::control::table::ProgressSender;
 use crate::fs::history_tip;
 use crate::model::history::HistoryError;
 use crate::services::blocking::Blocking;
@@ -20,20 +21,20 @@ use crate::services::objects::catalog::ObjectFate;
 use crate::services::volumes::local_paths;
 use crate::volume::Volume;
 
-/// Commits everything that programs have written, and waits for the level.
-pub(crate) async fn run(
-    service: &Arc<LevelService>,
-    what: SyncRequest,
-    observer: &SyncObserver,
-) -> CommandResult<ReplicaReport> {
-    let deadline = Instant::now() + what.demand.timeout;
-    let volume = service.volumes.require(what.of.volume)?;
-    service.check_level(what.demand.level)?;
-    let claim = service.blocking(move |service| list_writes(service, &volume, &what.of.path));
-    let (claim, level) = (claim.await?, what.demand.level);
-    Ok(service
-        .confirm(&claim, level, deadline, Some(observer))
-        .await)
+impl LevelService {
+    /// Commits everything that programs have written, and waits for the level.
+    pub(super) async fn sync_writes(
+        self: &Arc<Self>,
+        what: SyncCommand,
+        observer: &ProgressSender<ReplicaReport>,
+    ) -> CommandResult<ReplicaReport> {
+        let deadline = Instant::now() + what.demand.timeout;
+        let volume = self.volumes.require(what.of.volume)?;
+        self.check_level(what.demand.level)?;
+        let claim = self.blocking(move |service| list_writes(service, &volume, &what.of.path));
+        let (claim, level) = (claim.await?, what.demand.level);
+        Ok(self.confirm(&claim, level, deadline, Some(observer)).await)
+    }
 }
 
 /// Blocking.

@@ -11,6 +11,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::counting::rank_owners;
+use super::reports::{LocateReport, LocatedVersion, ReplicaReport};
 use super::wire::VersionRequest;
 use super::{LevelService, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking};
 use crate::base::consistency::ConsistencyLevel;
@@ -19,7 +20,6 @@ use crate::base::path::VolumePath;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
-use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
 use crate::network::peers::{MemberInfo, limit_silence};
 use crate::network::request::RequestError;
 use crate::services::blocking::Blocking;

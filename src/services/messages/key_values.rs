@@ -8,11 +8,11 @@ use std::io;
 use std::path::PathBuf;
 
 use super::MessageService;
+use super::commands::MemberEntries;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{durable, text_file};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::MemberEntries;
 use crate::gossip::limits;
 use crate::network::peers::{MemberInfo, MemberState, PeerNetwork};
 use crate::services::members::state_keys::ENTRY_PREFIX;

@@ -9,9 +9,9 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use super::commands::MirrorHold;
 use super::{ConfiguredMirror, MirrorReport, MirrorService};
 use crate::base::id::{Oid, VolumeName};
-use crate::control::wire::MirrorHold;
 use crate::network::peers::MemberState;
 use crate::volume::removal::MirrorPosition;
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::commands::MirrorChange;
 use super::cut::{CUT_CAUSE, is_caused_by_cut};
 use super::{ConfiguredMirror, MirrorService};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::MirrorChange;
 use crate::services::blocking::Blocking;
 
 /// A round that takes longer goes on, and the command says what may come of it.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use data_encoding::BASE64;
 
 use super::ObjectService;
+use super::commands::ChunkReadCommand;
 use crate::base::id::Oid;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::ChunkReadRequest;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::PositionedChunk;
@@ -27,33 +27,37 @@ const CONNECT_WAIT: Duration = Duration::from_secs(10);
 /// Eviction can remove a fetched chunk before the read.
 const FETCHES_MAX: usize = 3;
 
-/// Answers a [`ChunkReadRequest`].
-pub(crate) fn read(service: &ObjectService, request: ChunkReadRequest) -> CommandResult<String> {
-    let volume = service.volumes.require(Some(request.volume))?;
-    let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
-    (volume.check_readable(FileKind::Large, head)).map_err(CommandError::failed)?;
-    let _hold = volume.hold_content(head);
-    let place = find_chunk(&volume, head, request.offset).map_err(CommandError::failed)?;
-    let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
-    let (chunks, mut fetches) = (volume.chunks().map_err(CommandError::failed)?, 0);
-    let bytes = loop {
-        match chunks.read(&place.chunk.id) {
-            Ok(Some(bytes)) => break bytes,
-            Ok(None) | Err(ChunkError::Damaged(_)) if fetches < FETCHES_MAX => fetches += 1,
-            Ok(None) => return Err(CommandError::failed("the cache drops the fetched content")),
-            Err(error) => return Err(CommandError::failed(error)),
-        }
-        require_connection(service, request.waits_for_peers)?;
-        let len = volume
-            .manifest_head(&head)
-            .map_err(CommandError::failed)?
-            .len;
-        let range = place.at..len.min(place.at + FETCH_BYTES);
-        (volume.fetch_range(&head, range)).map_err(CommandError::failed)?;
-    };
-    let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
-    let rest = bytes.get(skipped..).unwrap_or_default();
-    Ok(BASE64.encode(rest.get(..ANSWER_BYTES_MAX).unwrap_or(rest)))
+impl ObjectService {
+    /// Answers a [`ChunkReadCommand`].
+    pub(super) fn read_chunk(&self, request: ChunkReadCommand) -> CommandResult<String> {
+        let volume = self.volumes.require(Some(request.volume))?;
+        let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
+        (volume.check_readable(FileKind::Large, head)).map_err(CommandError::failed)?;
+        let _hold = volume.hold_content(head);
+        let place = find_chunk(&volume, head, request.offset).map_err(CommandError::failed)?;
+        let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
+        let (chunks, mut fetches) = (volume.chunks().map_err(CommandError::failed)?, 0);
+        let bytes = loop {
+            match chunks.read(&place.chunk.id) {
+                Ok(Some(bytes)) => break bytes,
+                Ok(None) | Err(ChunkError::Damaged(_)) if fetches < FETCHES_MAX => fetches += 1,
+                Ok(None) => {
+                    return Err(CommandError::failed("the cache drops the fetched content"));
+                }
+                Err(error) => return Err(CommandError::failed(error)),
+            }
+            require_connection(self, request.waits_for_peers)?;
+            let len = volume
+                .manifest_head(&head)
+                .map_err(CommandError::failed)?
+                .len;
+            let range = place.at..len.min(place.at + FETCH_BYTES);
+            (volume.fetch_range(&head, range)).map_err(CommandError::failed)?;
+        };
+        let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
+        let rest = bytes.get(skipped..).unwrap_or_default();
+        Ok(BASE64.encode(rest.get(..ANSWER_BYTES_MAX).unwrap_or(rest)))
+    }
 }
 
 fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<PositionedChunk>> {

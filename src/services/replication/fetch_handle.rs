@@ -18,7 +18,7 @@ use super::segments::{SegmentHeader, SegmentInbox};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
-use crate::control::wire::SyncProgress;
+use crate::control::readiness::SyncProgress;
 use crate::network::peers::{RecvStream, SendStream};
 use crate::network::replicator::HeadAnnouncement;
 use crate::storage::git::incoming::PackProgress;

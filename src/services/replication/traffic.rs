@@ -10,10 +10,10 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::ReplicationService;
+use super::reports::{Backlog, PeerStatus};
 use crate::base::durable;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
-use crate::control::wire::{Backlog, PeerStatus};
 
 const PAUSED_FILE: &str = "paused";
 /// Fetches and downloads that bring nothing for this long turn the health yellow.

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::reports::Backlog;
 use super::segments::ResponseToken;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::timeouts;
-use crate::control::wire::Backlog;
 use crate::network::replicator::exchange::HaveSet;
 use crate::network::replicator::stream::ResumePoint;
 use crate::network::request::{JsonText, LIST_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};

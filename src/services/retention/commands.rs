@@ -1,4 +1,4 @@
-//! The handler of `cellfs retention`: changes the policy, and reports what the policy keeps.
+//! Declares and serves `cellfs retention`, `purge` and `gc`.
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
@@ -8,13 +8,19 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::RetentionService;
-use super::survey::{ContentSurvey, SurveyedContent};
-use crate::base::retention_policy::RetentionPolicy;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    ContentAmount, KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
+use super::reports::{
+    ContentAmount, KeptContent, PolicyLoss, PurgeReport, RetentionReport, VolumeGcReport,
 };
+use super::survey::{ContentSurvey, SurveyedContent};
+use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
+use crate::base::retention_policy::RetentionPolicy;
+use crate::control::command;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::table::CommandTable;
 use crate::model::lifetime::KeepReason;
 use crate::services::blocking::Blocking;
 use crate::services::inventory::policy::PolicySetting;
@@ -27,6 +33,58 @@ const GOSSIP_POLL: Duration = Duration::from_millis(50);
 /// Limits of `--history-of`, which keep the setting small.
 const PATTERNS_MAX: usize = 16;
 const PATTERN_BYTES_MAX: usize = 100;
+
+/// A request to purge content, or to list the purges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeCommand {
+    /// The volume, or the node's own volume if absent.
+    pub volume: Option<VolumeName>,
+    /// The file or directory. If absent, the node lists the earlier purges.
+    pub path: Option<VolumePath>,
+    /// Selects the versions that were written before this time and are no longer current.
+    pub before: Option<String>,
+    /// Selects the one version of this revision.
+    pub at: Option<String>,
+    /// Lists the content without removing it.
+    pub dry_run: bool,
+    /// The fingerprint of the dry run that the user has confirmed.
+    pub fingerprint: Option<String>,
+    /// Accepts the versions that hold the purges of `path`, and removes nothing.
+    #[serde(default)]
+    pub accept: bool,
+}
+command!(PurgeCommand, "purge" => PurgeReport, NO_TIMEOUT);
+
+/// A request to show or change the retention policy of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionCommand {
+    /// The volume, or the node's own volume if absent.
+    pub volume: Option<VolumeName>,
+    /// The new policy. If absent, nothing changes.
+    pub change: Option<PolicyChange>,
+    /// With a new policy: the policy also cuts the history, of the default branch and of the
+    /// branches and tags that match these patterns.
+    #[serde(default)]
+    pub history: Option<Vec<String>>,
+    /// Reports on the new policy without setting the policy.
+    pub dry_run: bool,
+}
+command!(RetentionCommand, "retention" => RetentionReport, NO_TIMEOUT);
+
+/// A new retention policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PolicyChange {
+    /// Nothing expires.
+    KeepAll,
+    /// Content expires unless the policy keeps the content.
+    Set(RetentionPolicy),
+}
+
+/// Deletes expired content and compacts the volumes' repositories.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GcCommand;
+command!(GcCommand, "gc" => Vec<VolumeGcReport>, NO_TIMEOUT);
 
 /// Returns the name of a reason in JSON, and its description for people.
 fn describe(reason: KeepReason) -> (&'static str, &'static str) {
@@ -69,10 +127,23 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
 }
 
 impl RetentionService {
-    /// See [`crate::control::node::ControlApi::retention`].
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add(self, |this, command| async move {
+            this.retention(command).await
+        });
+        table.add(
+            self,
+            |this, command| async move { this.purge(command).await },
+        );
+        table.add(self, |this, GcCommand| async move {
+            this.collect_garbage().await
+        });
+    }
+
+    /// Shows or changes the retention policy of a volume.
     pub(crate) async fn retention(
         self: &Arc<Self>,
-        request: RetentionRequest,
+        request: RetentionCommand,
     ) -> CommandResult<RetentionReport> {
         let volume = self.volumes.require(request.volume)?;
         let setting = match request.change {

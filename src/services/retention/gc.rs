@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::RetentionService;
+use super::reports::{ExpiryReport, RepoSizeReport, VolumeGcReport};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{ExpiryReport, RepoSizeReport, VolumeGcReport};
 use crate::services::blocking::Blocking;
 use crate::storage::git::gc;
 use crate::storage::git::gc::RepoSize;

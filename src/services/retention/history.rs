@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::inquiry::ask_to_cut;
+use super::reports::HistoryReport;
 use super::time_inquiry::ask_for_expired_commits;
 use super::{RetentionService, TICK, clocks, local_history, majority};
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
 use crate::base::{clock, jobs};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::HistoryReport;
 use crate::model::lifetime::contains;
 use crate::model::record::local_history::LocalHistory;
 use crate::model::record::removal::HistoryRemovals;

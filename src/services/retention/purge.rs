@@ -15,14 +15,15 @@ use tokio::time::{Instant, sleep};
 
 use self::progress::progress_in;
 use super::RetentionService;
+use super::commands::PurgeCommand;
 use super::inquiry::PurgeList;
+use super::reports::{PurgeOtherPath, PurgeReport, PurgeVersionReport};
 use crate::base::cid::Cid;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::control::wire::{PurgeOtherPath, PurgeReport, PurgeRequest, PurgeVersionReport};
 use crate::fs::history_tip;
 use crate::model::history::HistoryError;
 use crate::services::blocking::Blocking;
@@ -100,10 +101,10 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
 }
 
 impl RetentionService {
-    /// See [`crate::control::node::ControlApi::purge`].
+    /// Removes content from the whole history on all nodes, or lists the purges.
     pub(crate) async fn purge(
         self: &Arc<Self>,
-        request: PurgeRequest,
+        request: PurgeCommand,
     ) -> CommandResult<PurgeReport> {
         let volume = self.volumes.require(request.volume.clone())?;
         let mut report = PurgeReport {
@@ -175,7 +176,7 @@ impl RetentionService {
         &self,
         volume: &Volume,
         path: VolumePath,
-        request: &PurgeRequest,
+        request: &PurgeCommand,
     ) -> CommandResult<PurgeSelection> {
         if path.is_root() {
             return Err(CommandError::usage("cannot purge the whole volume")

@@ -1,36 +1,130 @@
-//! Creates, lists and revokes the cell's named tokens.
+//! Declares and serves `cellfs token` and `url`.
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::named::{TokenRecord, format_secret, hash_secret, list_tokens, token_key};
 use super::{TokenService, address, now_s, random_bytes};
-use crate::base::access::AccessGrant;
+use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::control::command;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{NewTokenRequest, TokenRequest, TokenResponse, TokenSummary};
+use crate::control::table::CommandTable;
 use crate::model::record::git_tree;
 use crate::network::peers::MemberInfo;
 use crate::services::blocking::Blocking;
 
+/// The parameters of a git URL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UrlCommand {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// Whether the token allows pushing.
+    #[serde(default)]
+    pub write: bool,
+    /// The host, with an optional port. Chosen by the node if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+}
+command!(UrlCommand, "url" => String);
+
+/// The parameters of a new token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewTokenCommand {
+    /// The token's name.
+    pub name: String,
+    /// What the token may do.
+    pub rights: AccessRights,
+    /// The volume. Defaults to the node's volume.
+    pub volume: Option<VolumeName>,
+    /// Whether the token is valid for every volume instead.
+    pub all_volumes: bool,
+    /// The file or directory that confines the token.
+    pub path: VolumePath,
+    /// The lifetime in seconds, or `None` for no limit.
+    pub expires_s: Option<u64>,
+}
+command!(NewTokenCommand, "token create" => TokenResponse);
+
+/// A token without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSummary {
+    /// The token's name.
+    pub name: String,
+    /// What the token may do.
+    pub rights: AccessRights,
+    /// The volume. Null for all volumes.
+    pub volume: Option<VolumeName>,
+    /// The file or directory that confines the token. Empty for the whole volume.
+    pub path: VolumePath,
+    /// The Unix time of the creation.
+    pub created: i64,
+    /// The Unix time of the expiry, if any.
+    pub expires: Option<i64>,
+    /// The id of the node that created the token.
+    pub node: String,
+    /// `valid`, `expired`, `revoked`, or `void` if that node was forgotten.
+    pub state: String,
+}
+
+/// The answer to a command of `cellfs token`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenResponse {
+    /// All tokens, or the created or revoked token.
+    pub tokens: Vec<TokenSummary>,
+    /// The secret of a new token.
+    pub secret: Option<String>,
+    /// The names of the members that get the change when they reconnect.
+    pub unreached: Vec<String>,
+    /// The names of the members whose release has no named tokens.
+    pub outdated: Vec<String>,
+    /// Whether the volume or path of a new token does not exist yet.
+    pub is_scope_missing: bool,
+}
+
+/// Lists the tokens.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListTokensCommand;
+command!(ListTokensCommand, "token list" => TokenResponse);
+
+/// Revokes a token.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RevokeTokenCommand {
+    /// The token's name.
+    pub name: String,
+}
+command!(RevokeTokenCommand, "token revoke" => TokenResponse);
+
 impl TokenService {
-    pub(crate) async fn handle_token_request(
-        self: &Arc<Self>,
-        request: TokenRequest,
-    ) -> CommandResult<TokenResponse> {
-        match request {
-            TokenRequest::Create(request) => self.create_token(request).await,
-            TokenRequest::Revoke { name } => self.revoke_token(&name).await,
-            TokenRequest::List => Ok(TokenResponse {
-                tokens: self.summarize_tokens(None),
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add(self, |this, command| async move {
+            this.create_token(command).await
+        });
+        table.add(self, |this, RevokeTokenCommand { name }| async move {
+            this.revoke_token(&name).await
+        });
+        table.add(self, |this, ListTokensCommand| async move {
+            Ok(TokenResponse {
+                tokens: this.summarize_tokens(None),
                 ..TokenResponse::default()
-            }),
-        }
+            })
+        });
+        table.add(self, |this, command: UrlCommand| async move {
+            if command.write {
+                this.members.refuse_if_read_only()?;
+            }
+            let volume = command.volume.as_ref().unwrap_or(&this.options.volume);
+            this.url(volume, command.write, command.host.as_deref())
+        });
     }
 
     async fn create_token(
         self: &Arc<Self>,
-        request: NewTokenRequest,
+        request: NewTokenCommand,
     ) -> CommandResult<TokenResponse> {
         let name = request.name;
         AccessGrant::check_name(&name).map_err(CommandError::usage)?;

@@ -3,8 +3,8 @@
 //! The functions block on the repository. A failed check never fails the command.
 
 use super::VolumeService;
+use super::reports::ConflictReport;
 use crate::base::sync::lock;
-use crate::control::wire::ConflictReport;
 use crate::volume::Volume;
 use crate::volume::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
 

@@ -1,22 +1,83 @@
-//! Serves `cellfs volume`, and lists the conflicts between refs.
+//! Declares and serves `cellfs volume` and `ignore`, and lists the conflicts between refs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::VolumeService;
+use super::reports::{
+    ConflictReport, IgnoreReport, VersionReport, VolumeHostsReport, VolumeSummary,
+};
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::base::stamp::Stamp;
+use crate::control::command;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    ConflictReport, DefaultBranchRequest, VersionReport, VolumeHostsReport, VolumeSummary,
-};
+use crate::control::table::CommandTable;
 use crate::services::blocking::Blocking;
 use crate::services::roles::hosts::{SETTING_PREFIX, require_reachable_host};
 use crate::volume::Volume;
 
+/// A path in a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathRequest {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// The path.
+    pub path: VolumePath,
+}
+
+/// A request for the local paths of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IgnoreCommand {
+    /// The volume, or the node's own volume if absent.
+    pub volume: Option<VolumeName>,
+    /// Asks for replicated directories that look generated instead.
+    pub suggest: bool,
+}
+command!(IgnoreCommand, "ignored" => IgnoreReport, NO_TIMEOUT);
+
+/// A request to show or change a default branch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefaultBranchCommand {
+    /// The volume, or the node's own volume if absent.
+    pub volume: Option<VolumeName>,
+    /// The new default branch. If absent, nothing changes.
+    pub branch: Option<String>,
+}
+command!(DefaultBranchCommand, "default-branch" => VolumeSummary, NO_TIMEOUT);
+
+/// Creates a volume, or changes which nodes store it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CreateVolumeCommand {
+    /// The volume.
+    pub name: VolumeName,
+    /// Names, ids, `tag:TAG` or `all`. An empty list changes nothing.
+    pub nodes: Vec<String>,
+    /// Whether other nodes may not mount the volume.
+    pub private: bool,
+}
+command!(CreateVolumeCommand, "placement create-volume" => VolumeHostsReport, NO_TIMEOUT);
+
+/// Lists the volumes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListVolumesCommand;
+command!(ListVolumesCommand, "volumes" => Vec<VolumeSummary>);
+
 impl VolumeService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
+        table.add_blocking(self, Self::default_branch);
+        table.add_blocking(self, Self::ignored);
+        table.add(self, |this, command: CreateVolumeCommand| async move {
+            this.create_volume(command.name, &command.nodes, command.private)
+                .await
+        });
+    }
+
     pub(crate) fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
         let mut all: Vec<_> = self.all().iter().map(|v| summarize(v)).collect();
         all.extend(
@@ -45,7 +106,7 @@ impl VolumeService {
 
     pub(crate) fn default_branch(
         &self,
-        request: DefaultBranchRequest,
+        request: DefaultBranchCommand,
     ) -> CommandResult<VolumeSummary> {
         let volume = self.require(request.volume)?;
         if let Some(branch) = request.branch {

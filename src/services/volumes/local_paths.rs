@@ -3,10 +3,11 @@
 //! All functions block.
 
 use super::VolumeService;
+use super::commands::IgnoreCommand;
+use super::reports::{IgnoreReport, IgnoreSuggestion};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 use crate::fs::history_tip;
 use crate::model::history::HistoryResult;
 use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
@@ -116,8 +117,8 @@ pub(crate) fn summarize(volume: &Volume) -> (u64, Vec<String>) {
 }
 
 impl VolumeService {
-    /// See [`crate::control::node::ControlApi::ignored`].
-    pub(crate) fn ignored(&self, request: IgnoreRequest) -> CommandResult<IgnoreReport> {
+    /// Lists the paths that stay on this node, or suggests such paths.
+    pub(crate) fn ignored(&self, request: IgnoreCommand) -> CommandResult<IgnoreReport> {
         let volume = self.require(request.volume)?;
         let mut report = IgnoreReport::default();
         if request.suggest {

@@ -9,11 +9,10 @@ use std::time::Duration;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    NodeStatus, StatusCommand, TrafficCommand, TrafficReport, TransferStatus,
-};
 use crate::interfaces::cli::output::{print_line, sanitize, short_id};
 use crate::interfaces::cli::traffic::describe_backlogs;
+use crate::services::health::commands::{StatusCommand, TrafficCommand};
+use crate::services::health::reports::{NodeStatus, TrafficReport, TransferStatus};
 
 /// Update interval on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -172,7 +171,8 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TransferSource, VolumeStatus};
+    use crate::services::health::reports::{MemberBacklog, TransferSource, VolumeStatus};
+    use crate::services::replication::reports::{Backlog, PeerStatus};
 
     #[test]
     fn broken_link_does_not_end_the_wait() {

@@ -11,17 +11,18 @@ use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    LayoutChange, LayoutReport, ObjectQuery, PathRequest, PlannedNode, SlotReport,
-};
 use crate::fs::history_tip;
 use crate::model::record::model::FileKind;
 use crate::network::peers::limit_silence;
 use crate::services::blocking::Blocking;
+use crate::services::copies::commands::{LayoutChange, PlannedNode};
+use crate::services::copies::reports::{LayoutReport, SlotReport};
 use crate::services::copies::rules::NodeCondition;
 use crate::services::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
 use crate::services::members::find_member;
+use crate::services::objects::commands::ObjectQuery;
 use crate::services::roles::{COPIES_SETTING, HEAL_AFTER_SETTING, NodeFacts, node_setting};
+use crate::services::volumes::commands::PathRequest;
 use crate::volume::Volume;
 
 /// Translates a change into settings.

@@ -11,10 +11,10 @@ use crate::base::readable::{format_bytes, format_count, format_seconds};
 use crate::base::sync::lock;
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
+use crate::services::copies::keep::contents::{ItemKind, StoredItem};
+use crate::services::copies::reports::{
     CopiesStatus, FileTotal, LayoutEntry, LayoutPlan, SlotOwner, SlotReport,
 };
-use crate::services::copies::keep::contents::{ItemKind, StoredItem};
 use crate::services::copies::rules::claims::CopyClaim;
 use crate::services::copies::rules::layout::StorageRole;
 use crate::services::copies::rules::tally::{ContentTotal, NodeLoad, PlacementTally};

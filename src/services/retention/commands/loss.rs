@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use crate::base::clock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::PolicyLoss;
 use crate::model::lifetime::KeepReason;
 use crate::model::record::removal::KeptSnapshot;
 use crate::services::inventory::policy::PolicySetting;
 use crate::services::retention::RetentionService;
+use crate::services::retention::reports::PolicyLoss;
 use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::removal::HistoryRule;

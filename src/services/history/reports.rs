@@ -1,34 +1,42 @@
-//! Messages of the history and conflict commands.
+//! The reports on commits, conflicts and merges.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::services::volumes::reports::ConflictReport;
 
-/// A path in a volume.
+/// An entry of `cellfs log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathRequest {
-    /// The volume. Defaults to the node's volume.
+pub struct LogEntry {
+    /// The content commit.
+    pub id: String,
+    /// The commit time in Unix seconds.
+    pub time: i64,
+    /// The author's name.
+    pub author: String,
+    /// The subject line or, in a file's history, a description of the change.
+    pub summary: String,
+    /// The author's node id. Only in a file's history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub volume: Option<VolumeName>,
-    /// The path.
-    pub path: VolumePath,
-}
-
-/// Requests a page of the conflict list.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConflictsRequest {
-    /// The volume. Defaults to the node's volume.
+    pub node: Option<String>,
+    /// The kinds of change: `created`, `edited`, `moved`, `mode`, `owner`, `time`, `deleted`,
+    /// `restored`. Only in a file's history.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub what: Vec<String>,
+    /// The file's path at the commit. Only in a file's history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub volume: Option<VolumeName>,
-    /// Restricts the list to conflicts at or below the path.
-    #[serde(default)]
-    pub below: VolumePath,
-    /// Number of conflicts to skip.
-    #[serde(default)]
-    pub skip: u64,
+    pub path: Option<VolumePath>,
+    /// The previous path of a moved file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<VolumePath>,
+    /// The version is older than the retention policy, and its content is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
+    /// The version's content was purged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub purged: bool,
 }
 
 /// A page of the conflict list.
@@ -41,63 +49,6 @@ pub struct ConflictPage {
     /// Mistakes in `.gitattributes` files, and encodings that prevent a merge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-}
-
-/// A path with several concurrent versions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConflictReport {
-    /// The conflicted path.
-    pub path: VolumePath,
-    /// The version shown at the path. Null if the path was deleted.
-    pub main: Option<VersionReport>,
-    /// The remaining versions, shown as conflict copies.
-    pub copies: Vec<VersionReport>,
-}
-
-/// A version of a conflicted file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionReport {
-    /// The path showing the version.
-    pub path: VolumePath,
-    /// `file`, `link` or `directory`.
-    pub kind: String,
-    /// The author's node id. Empty if unknown.
-    pub node: String,
-    /// The author's name. Empty if unknown.
-    pub name: String,
-    /// The write time in Unix seconds.
-    pub time: i64,
-    /// The size in bytes.
-    pub size: u64,
-}
-
-/// Resolves a conflict.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResolveRequest {
-    /// The conflicted path.
-    #[serde(flatten)]
-    pub of: PathRequest,
-    /// The version to keep.
-    pub take: RequestedResolution,
-}
-
-/// The version chosen to resolve a conflict.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum RequestedResolution {
-    /// The version shown at the path.
-    Main,
-    /// The named conflict copy in the same directory.
-    Copy(VolumePath),
-    /// The version written by a node, given by name or id prefix.
-    Node(String),
-    /// The user's edit of a [`ConflictCheckout`].
-    Edited {
-        /// The result file created by the node.
-        file: PathBuf,
-        /// The value of [`ConflictCheckout::seen`].
-        seen: String,
-    },
 }
 
 /// A conflict's versions, exported to files for editing.
@@ -113,16 +64,6 @@ pub struct ConflictCheckout {
     pub result: PathBuf,
     /// A fingerprint of the versions, for detecting concurrent changes.
     pub seen: String,
-}
-
-/// Restores an earlier state of a path.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreRequest {
-    /// The path to restore.
-    #[serde(flatten)]
-    pub of: PathRequest,
-    /// The source state: a time, a commit, a branch or a tag.
-    pub at: String,
 }
 
 /// The result of `resolve` or `restore`.
@@ -194,16 +135,6 @@ impl SkipReason {
     }
 }
 
-/// The parameters of `cellfs merges`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MergesRequest {
-    /// The volume. Defaults to the node's volume.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub volume: Option<VolumeName>,
-    /// The maximum number of merges.
-    pub limit: u32,
-}
-
 /// A list of automatic merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergesResponse {
@@ -240,18 +171,6 @@ pub struct ReportedMergeSide {
     pub commit: String,
     /// The command restoring this side.
     pub undo: String,
-}
-
-/// Two states of a path to compare.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiffRequest {
-    /// The path to compare.
-    #[serde(flatten)]
-    pub of: PathRequest,
-    /// The old state: a time, a commit, a branch or a tag.
-    pub a: String,
-    /// The new state.
-    pub b: String,
 }
 
 /// Two states of a path, exported to files for comparison.

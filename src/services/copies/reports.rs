@@ -1,111 +1,116 @@
-//! Messages about the number of copies, the layout, and the objects and volumes placed by them.
+//! The reports on the number and the place of copies.
 
 use serde::{Deserialize, Serialize};
 
-use super::{ObjectQuery, PathRequest};
 use crate::base::cid::Cid;
-use crate::base::consistency::ConsistencyDemand;
 use crate::base::copy_number::CopyNumber;
-use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
 
-/// A request about the number or the place of copies.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "action", rename_all = "kebab-case")]
-pub enum PlacementRequest {
-    /// Applies a change, which may be empty. Returns a [`LayoutReport`].
-    Layout {
-        /// The change.
-        change: LayoutChange,
-        /// Only report the layout that the change would give.
-        plan: bool,
-    },
-    /// Returns the [`super::HandoverProgress`] of a node that goes, or null if it cannot be asked.
-    HandoverProgress {
-        /// The node's name or id. Defaults to this node.
-        node: Option<String>,
-    },
-    /// Returns once other members have promised to keep everything that a draining node holds.
-    AwaitDrain {
-        /// The node's name or id.
-        node: String,
-    },
-    /// Returns the [`super::LossReport`] of a node.
-    Losses {
-        /// The node's name or id. Defaults to this node.
-        node: Option<String>,
-    },
-    /// Returns the [`SlotReport`] of a large file.
-    SlotOfPath(PathRequest),
-    /// Returns the [`SlotReport`] of an object, or of a large file by its content.
-    SlotOfId(ObjectQuery),
-    /// Returns an [`ObjectPage`].
-    ListObjects {
-        /// The volume. Defaults to the node's volume.
-        volume: Option<VolumeName>,
-        /// The last id of the previous page.
-        after: Option<Cid>,
-    },
-    /// Returns a [`super::ReplicaReport`].
-    ChangeObject {
-        /// The object.
-        object: ObjectQuery,
-        /// The change.
-        change: ObjectChange,
-        /// The nodes to wait for.
-        demand: ConsistencyDemand,
-    },
-    /// Returns a [`VolumeHostsReport`].
-    CreateVolume {
-        /// The volume.
-        name: VolumeName,
-        /// Names, ids, `tag:TAG` or `all`. An empty list changes nothing.
-        nodes: Vec<String>,
-        /// Whether other nodes may not mount the volume.
-        private: bool,
-    },
-}
-
-/// A change of an object in the catalog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ObjectChange {
-    /// The nodes that keep objects are to fetch the object.
-    Spread,
-    /// The object is deleted.
-    Delete,
-    /// No change; waits for the latest one.
-    Await,
-}
-
-/// A change of the layout. Absent fields stay as they are.
+/// The result of `pin`, `unpin` or `drop`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LayoutChange {
-    /// The cell's number of copies.
-    pub copies: Option<CopyNumber>,
-    /// The seconds of absence after which a node's copies are made anew.
-    pub heal_after: Option<u64>,
-    /// The node that the following fields change, by name or id. Defaults to the answering node.
-    pub node: Option<String>,
-    /// The node's weight in bytes.
-    pub weight: Option<u64>,
-    /// The node's zone.
-    pub zone: Option<String>,
-    /// Return to the weight and zone that the node has by its own options.
-    pub reset: bool,
-    /// Whether the node drains.
-    pub draining: Option<bool>,
-    /// Nodes that a plan is to assume.
-    pub add: Vec<PlannedNode>,
+pub struct PinReport {
+    /// Number of large files at or below the path.
+    pub files: u64,
+    /// The files' total size.
+    pub bytes: u64,
+    /// The bytes stored on the node.
+    pub bytes_here: u64,
+    /// The first files that could not be dropped yet.
+    pub stays: Vec<DeferredDrop>,
+    /// Number of further such files.
+    pub stays_more: u64,
 }
 
-/// A node that has not joined yet.
+/// A file that could not be dropped yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlannedNode {
-    /// The weight in bytes.
-    pub weight: u64,
-    /// The zone.
-    pub zone: Option<String>,
+pub struct DeferredDrop {
+    /// The file's path.
+    pub path: VolumePath,
+    /// The reason.
+    pub why: String,
+}
+
+/// Large files and the nodes holding the files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementReport {
+    /// The first files, sorted by path.
+    pub files: Vec<FilePlacement>,
+    /// Number of omitted files.
+    pub more: u64,
+    /// The names of unreachable members.
+    pub silent: Vec<String>,
+    /// If the path stays on this node: the topmost local path that contains the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local: Option<VolumePath>,
+}
+
+/// The placement of a large file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePlacement {
+    /// The path in the volume.
+    pub path: VolumePath,
+    /// The content id.
+    pub id: Cid,
+    /// The length in bytes.
+    pub length: u64,
+    /// Whether the node is to retain the file.
+    pub kept: bool,
+    /// The reason for `kept`.
+    pub because: String,
+    /// The download state. Null if the local copy is complete.
+    pub coming: Option<String>,
+    /// The nodes storing any part of the file, local node first.
+    pub nodes: Vec<FileHolder>,
+    /// The owners of the content. Absent without a number of copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<SlotReport>,
+}
+
+/// A node storing at least part of a file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileHolder {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// The bytes stored.
+    pub bytes: u64,
+    /// Whether the copy is retained. Cached content may be evicted at any time.
+    pub keeps: bool,
+}
+
+/// A node's tags.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberTags {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// Whether the node is the local node.
+    pub us: bool,
+    /// The `--keep` policy: `share` shows as `all` until the cell has a number of copies. Empty while unknown.
+    pub keeps: String,
+    /// The node's tags.
+    pub tags: Vec<String>,
+}
+
+/// The result of verifying a volume's content.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct VolumeScrubReport {
+    /// The volume's name.
+    pub volume: String,
+    /// Bytes read.
+    pub bytes: u64,
+    /// Number of damaged chunks, now marked as missing.
+    pub damaged: u64,
+    /// Number of damaged git packs.
+    #[serde(default)]
+    pub damaged_packs: u64,
+    /// Number of those packs that were replaced with intact ones.
+    #[serde(default)]
+    pub repaired_packs: u64,
+    /// The duration.
+    pub seconds: f64,
 }
 
 /// A number of large files and objects, with their total length.
@@ -228,38 +233,4 @@ pub struct SlotOwner {
     pub zone: Option<String>,
     /// Whether the node has told that it holds a copy. Null for content without a number.
     pub holds: Option<bool>,
-}
-
-/// A part of the list of objects, sorted by id.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectPage {
-    /// The objects.
-    pub objects: Vec<CatalogObject>,
-    /// Whether another page follows.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub more: bool,
-    /// On the first page, the members that could not be asked for their latest changes.
-    pub silent: Vec<String>,
-}
-
-/// An object in the catalog.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CatalogObject {
-    /// The content id.
-    pub id: Cid,
-    /// The length in bytes.
-    pub length: u64,
-    /// The time of the latest addition, in Unix seconds.
-    pub time: i64,
-}
-
-/// The answer of `cellfs volume create`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeHostsReport {
-    /// The volume.
-    pub name: VolumeName,
-    /// The names of the nodes that store the volume.
-    pub nodes: Vec<String>,
-    /// Whether other nodes may not mount the volume.
-    pub private: bool,
 }

@@ -1,4 +1,4 @@
-//! The messages of `cellfs drain`, `leave` and `forget` about content that must not be lost.
+//! The reports on a node that goes, and the reasons that it gives to the health check.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,4 +43,39 @@ impl LossReport {
             false => self.more += 1,
         }
     }
+}
+
+/// How well a node works, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HealthColor {
+    /// Nothing is missing.
+    Green,
+    /// The node works, but a member, a copy or a mirror is missing.
+    Yellow,
+    /// Writes fail, or content is on no reachable node.
+    Red,
+}
+
+impl HealthColor {
+    /// Returns the name in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Green => "green",
+            Self::Yellow => "yellow",
+            Self::Red => "red",
+        }
+    }
+}
+
+/// One reason why a node is not green.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthReason {
+    /// The color that this reason causes.
+    pub status: HealthColor,
+    /// A stable word for programs, such as `member-unreachable`.
+    pub code: String,
+    /// What is wrong, and what to do.
+    pub message: String,
 }

@@ -1,29 +1,10 @@
-//! The messages of `cellfs sync` and `cellfs locate`, which the HTTP API answers with too.
+//! The reports of `cellfs sync` and `cellfs locate`, which the HTTP API answers with too.
 
 use serde::{Deserialize, Serialize};
 
-use super::PathRequest;
-use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::consistency::ConsistencyLevel;
 use crate::base::path::VolumePath;
-
-/// Waits until the writes so far are on enough nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SyncRequest {
-    /// The volume, and the path whose large files count.
-    pub of: PathRequest,
-    /// The level and the longest wait.
-    pub demand: ConsistencyDemand,
-}
-
-/// A response to a [`SyncRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum SyncUpdate {
-    /// The node is still waiting. There is no report until the writes are committed.
-    Waiting(Option<ReplicaReport>),
-    /// The level is reached, or the time is over.
-    Done(ReplicaReport),
-}
+use crate::services::copies::reports::SlotReport;
 
 /// How far a write has spread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +66,7 @@ pub struct LocateReport {
     pub nodes: Vec<LocatedVersion>,
     /// The owners of the content. Absent without a number of copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<super::SlotReport>,
+    pub placement: Option<SlotReport>,
 }
 
 /// The state of a path on one member.

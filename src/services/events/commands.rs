@@ -1,0 +1,40 @@
+//! Declares and serves `cellfs watch`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::EventService;
+use super::reports::EventPage;
+use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
+use crate::control::command;
+use crate::control::table::CommandTable;
+
+/// The cursor that stands before the oldest retained event.
+pub const START_CURSOR: &str = "start";
+
+/// Selects events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventQuery {
+    /// Selects the events of one volume, and no events about members.
+    pub volume: Option<VolumeName>,
+    /// Selects the changes at or below a path. Any path but the root excludes members.
+    pub path: VolumePath,
+    /// Selects only the events about members and their disks.
+    pub members: bool,
+    /// The cursor after which to read. Without a cursor, the answer is the latest cursor.
+    pub since: Option<String>,
+    /// Seconds to wait if there is no event yet.
+    pub wait_s: u64,
+}
+command!(EventQuery, "events" => EventPage, ENDS_WITH_CLIENT);
+
+impl EventService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add(
+            self,
+            |this, query| async move { this.watch_events(query).await },
+        );
+    }
+}

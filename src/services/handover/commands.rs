@@ -1,0 +1,95 @@
+//! Declares and serves `cellfs drain`, `leave` and `forget`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::reports::{HandoverProgress, LossReport};
+use super::rules::HandoverGoal;
+use super::{HandoverService, leave, losses, progress_of, wait};
+use crate::base::id::NodeId;
+use crate::control::command;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::table::CommandTable;
+use crate::services::members::commands::MemberEntry;
+use crate::services::members::find_member;
+
+/// Explains why the last member must confirm [`LeaveCommand`].
+pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
+
+/// Leaves the cell once other members hold the local data.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LeaveCommand {
+    /// Whether to leave without waiting for that.
+    #[serde(default)]
+    pub force: bool,
+}
+command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Removes a node from the cell.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForgetCommand {
+    /// The node's id, id prefix or name.
+    pub node: String,
+}
+command!(ForgetCommand, "forget" => MemberEntry);
+
+/// Returns the progress of a node that goes, or null if that node cannot be asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HandoverCommand {
+    /// The node's id, id prefix or name. Defaults to this node.
+    pub node: Option<String>,
+}
+command!(HandoverCommand, "placement handover-progress" => Option<HandoverProgress>, NO_TIMEOUT);
+
+/// Returns once other members have promised to keep everything that a draining node holds.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AwaitDrainCommand {
+    /// The node's id, id prefix or name.
+    pub node: String,
+}
+command!(AwaitDrainCommand, "placement await-drain" => (), NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Lists what the cell loses if a node goes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LossesCommand {
+    /// The node's id, id prefix or name. Defaults to this node.
+    pub node: Option<String>,
+}
+command!(LossesCommand, "placement losses" => LossReport, NO_TIMEOUT);
+
+impl HandoverService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add(self, |this, LeaveCommand { force }| async move {
+            leave::leave(&this, force).await
+        });
+        table.add(self, |this, ForgetCommand { node }| async move {
+            this.forget(&node).await
+        });
+        table.add(self, |this, HandoverCommand { node }| async move {
+            Ok(progress_of(&this, this.find_subject(node)?).await)
+        });
+        table.add(self, |this, LossesCommand { node }| async move {
+            losses::list(&this, this.find_subject(node)?).await
+        });
+        table.add(self, |this, AwaitDrainCommand { node }| async move {
+            let subject = this.find_subject(Some(node))?;
+            let drained = wait(&this, subject, HandoverGoal::ContentSoFar).await;
+            drained.map_err(|why| {
+                let name = this.members.name_of(subject);
+                let hint = format!(
+                    "the drain goes on when it can; to stop it: cellfs drain {name} --cancel"
+                );
+                CommandError::failed(format!("{name} cannot finish draining now: {why}")).hint(hint)
+            })
+        });
+    }
+
+    /// Returns the member that a command names, or else this node.
+    fn find_subject(&self, name: Option<String>) -> CommandResult<NodeId> {
+        match name {
+            Some(name) => find_member(self.members.require_peers()?, &name),
+            None => Ok(self.members.id()),
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Declares and serves `cellfs status`, `pause`, `resume` and `rate`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::HealthService;
+use super::reports::{HealthReport, NodeStatus, TrafficReport};
+use crate::base::rate_limits::RateLimits;
+use crate::control::command;
+use crate::control::table::CommandTable;
+
+/// A request about the traffic with other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TrafficCommand {
+    /// Asks only for the pause and the limits.
+    Settings,
+    /// Also asks this node and its connected members what they lack.
+    Progress,
+    /// Begins or ends a pause.
+    Pause(bool),
+    /// Sets the limits until the node stops.
+    Limit(RateLimits),
+}
+command!(TrafficCommand, "traffic" => TrafficReport);
+
+/// Returns the node's status without waiting for running work.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatusCommand;
+command!(StatusCommand, "status" => NodeStatus);
+
+/// Judges the node's health.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HealthCommand;
+command!(HealthCommand, "health" => HealthReport);
+
+impl HealthService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add_blocking(self, |this, StatusCommand| Ok(this.current_status()));
+        table.add(
+            self,
+            |this, HealthCommand| async move { this.health().await },
+        );
+        table.add(self, |this, command| async move {
+            this.control_traffic(command).await
+        });
+    }
+}

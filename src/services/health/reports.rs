@@ -1,0 +1,173 @@
+//! The reports of `cellfs status`, `GET /v1/status` and `GET /v1/health`.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::jobs::JobReport;
+use crate::base::rate_limits::RateLimits;
+use crate::control::readiness::SyncProgress;
+use crate::services::copies::reports::CopiesStatus;
+use crate::services::handover::reports::{HealthColor, HealthReason};
+use crate::services::mirrors::commands::MirrorStatus;
+use crate::services::replication::reports::{Backlog, PeerStatus};
+use crate::services::volumes::reports::MountStatus;
+
+/// The response to `cellfs status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node's id.
+    pub node: String,
+    /// The process id.
+    pub pid: u32,
+    /// The cellfs version.
+    pub version: String,
+    /// The node's display name.
+    pub name: String,
+    /// The listen address.
+    pub listen: String,
+    /// The cell's id.
+    pub cell: String,
+    /// The state directory.
+    #[serde(default)]
+    pub state: PathBuf,
+    /// Free space on the disk of the state directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// Warnings for the user, such as clock skew.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// The node's peers.
+    #[serde(default)]
+    pub peers: Vec<PeerStatus>,
+    /// The mounted folders.
+    #[serde(default)]
+    pub mounts: Vec<MountStatus>,
+    /// The node's volumes.
+    #[serde(default)]
+    pub volumes: Vec<VolumeStatus>,
+    /// The cell's mirrors.
+    #[serde(default)]
+    pub mirrors: Vec<MirrorStatus>,
+    /// Large-file downloads. Absent before the first download since the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<TransferStatus>,
+    /// The state of the content with a number of copies. Absent until a number is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<CopiesStatus>,
+    /// The damage that the node has found and repaired since its start, in sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repairs: Vec<String>,
+    /// The background jobs.
+    #[serde(default)]
+    pub jobs: Vec<JobReport>,
+}
+
+/// The progress of large-file downloads.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferStatus {
+    /// Number of files being downloaded.
+    pub files: u64,
+    /// Number of queued files.
+    pub waiting: u64,
+    /// Bytes received since the node started.
+    pub bytes_done: u64,
+    /// Bytes missing from the files being downloaded.
+    pub bytes_left: u64,
+    /// Recent rate in bytes per second.
+    pub rate: u64,
+    /// Estimated remaining seconds. Null while the rate is zero.
+    pub seconds_left: Option<u64>,
+    /// The sending peers.
+    pub from: Vec<TransferSource>,
+    /// Reasons for stalled downloads.
+    pub stuck: Vec<String>,
+}
+
+/// A peer sending large-file content.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferSource {
+    /// The peer's id.
+    pub node: String,
+    /// Bytes received from the peer since the node started.
+    pub bytes_done: u64,
+    /// Recent rate in bytes per second.
+    pub rate: u64,
+}
+
+/// The state of a volume on the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    /// The volume's name.
+    pub name: String,
+    /// The view's commit. Null for an empty volume.
+    pub view: Option<String>,
+    /// The heads forming the view.
+    pub heads: Vec<HeadStatus>,
+    /// Number of inodes with uncommitted changes.
+    pub dirty: u64,
+    /// Number of branches with announced but unfetched heads.
+    pub behind: u64,
+    /// `ok`, or `poisoned: ` followed by the reason.
+    pub journal: String,
+    /// Number of topmost paths that stay on this node.
+    #[serde(default)]
+    pub local: u64,
+    /// The running fetch, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncProgress>,
+}
+
+/// The latest commit of a branch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeadStatus {
+    /// The author's id.
+    pub node: String,
+    /// The branch id.
+    pub branch: String,
+    /// The sequence number within the branch.
+    pub seq: u64,
+    /// The record commit.
+    pub id: String,
+    /// The content commit.
+    pub content: String,
+}
+
+/// The health of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The worst color among the reasons.
+    pub status: HealthColor,
+    /// The worst reasons first.
+    pub reasons: Vec<HealthReason>,
+}
+
+/// What a connected member has yet to receive, from any node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberBacklog {
+    /// The member's name.
+    pub name: String,
+    /// Whether the member has not answered, so that the amounts are unknown.
+    #[serde(default)]
+    pub silent: bool,
+    /// The amounts.
+    #[serde(flatten)]
+    pub backlog: Backlog,
+}
+
+/// The answer to a `TrafficCommand`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficReport {
+    /// Whether the node is paused.
+    pub paused: bool,
+    /// The limits.
+    #[serde(flatten)]
+    pub limits: RateLimits,
+    /// What this node lacks, if anything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receiving: Option<Backlog>,
+    /// The connected members that lack something, or do not answer.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sending: Vec<MemberBacklog>,
+}

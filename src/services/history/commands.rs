@@ -1,0 +1,144 @@
+//! Declares and serves `cellfs log`, `conflicts`, `resolve`, `merges`, `diff` and `restore`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::HistoryService;
+use super::reports::{
+    ChangeReport, ConflictCheckout, ConflictPage, DiffExport, LogEntry, MergesResponse,
+};
+use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
+use crate::control::command;
+use crate::control::table::CommandTable;
+use crate::services::volumes::commands::PathRequest;
+
+/// The parameters of `cellfs log`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogCommand {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// Restricts the log to a path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<VolumePath>,
+    /// The maximum number of entries.
+    #[serde(default = "LogCommand::default_limit")]
+    pub limit: u32,
+}
+command!(LogCommand, "log" => Vec<LogEntry>);
+
+impl LogCommand {
+    /// Returns the default number of entries.
+    #[must_use]
+    pub fn default_limit() -> u32 {
+        50
+    }
+}
+
+/// Requests a page of the conflict list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConflictsCommand {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// Restricts the list to conflicts at or below the path.
+    #[serde(default)]
+    pub below: VolumePath,
+    /// Number of conflicts to skip.
+    #[serde(default)]
+    pub skip: u64,
+}
+command!(ConflictsCommand, "conflicts" => ConflictPage);
+
+/// Resolves a conflict.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolveCommand {
+    /// The conflicted path.
+    #[serde(flatten)]
+    pub of: PathRequest,
+    /// The version to keep.
+    pub take: RequestedResolution,
+}
+command!(ResolveCommand, "resolve" => ChangeReport);
+
+/// The version chosen to resolve a conflict.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RequestedResolution {
+    /// The version shown at the path.
+    Main,
+    /// The named conflict copy in the same directory.
+    Copy(VolumePath),
+    /// The version written by a node, given by name or id prefix.
+    Node(String),
+    /// The user's edit of a [`ConflictCheckout`].
+    Edited {
+        /// The result file created by the node.
+        file: PathBuf,
+        /// The value of [`ConflictCheckout::seen`].
+        seen: String,
+    },
+}
+
+/// Restores an earlier state of a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreCommand {
+    /// The path to restore.
+    #[serde(flatten)]
+    pub of: PathRequest,
+    /// The source state: a time, a commit, a branch or a tag.
+    pub at: String,
+}
+command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT);
+
+/// The parameters of `cellfs merges`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MergesCommand {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// The maximum number of merges.
+    pub limit: u32,
+}
+command!(MergesCommand, "merges" => MergesResponse);
+
+/// Two states of a path to compare.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiffCommand {
+    /// The path to compare.
+    #[serde(flatten)]
+    pub of: PathRequest,
+    /// The old state: a time, a commit, a branch or a tag.
+    pub a: String,
+    /// The new state.
+    pub b: String,
+}
+command!(DiffCommand, "diff" => DiffExport);
+
+/// Writes the versions of a conflict to files.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CheckoutCommand(pub PathRequest);
+command!(CheckoutCommand, "checkout" => ConflictCheckout);
+
+impl HistoryService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add(self, |this, command| async move {
+            this.list_commits(command).await
+        });
+        table.add_blocking(self, |this, command| this.conflicts(&command));
+        table.add_blocking(self, |this, CheckoutCommand(path)| this.checkout(&path));
+        table.add_blocking(self, |this, command| this.merges(&command));
+        table.add_blocking(self, |this, command| this.diff(&command));
+        table.add_blocking(self, |this, command| {
+            this.members.refuse_if_read_only()?;
+            this.resolve(command)
+        });
+        table.add_blocking(self, |this, command| {
+            this.members.refuse_if_read_only()?;
+            this.restore(&command)
+        });
+    }
+}

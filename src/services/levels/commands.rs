@@ -1,0 +1,73 @@
+//! Declares and serves `cellfs sync`, `locate`, `object rm` and `add --on`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::LevelService;
+use super::reports::{LocateReport, ReplicaReport};
+use crate::base::consistency::ConsistencyDemand;
+use crate::control::table::CommandTable;
+use crate::control::{Command, WithProgress, command};
+use crate::services::objects::commands::ObjectQuery;
+use crate::services::volumes::commands::PathRequest;
+
+/// A change of an object in the catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ObjectChange {
+    /// The nodes that keep objects are to fetch the object.
+    Spread,
+    /// The object is deleted.
+    Delete,
+    /// No change; waits for the latest one.
+    Await,
+}
+
+/// Waits until the writes so far are on enough nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncCommand {
+    /// The volume, and the path whose large files count.
+    pub of: PathRequest,
+    /// The level and the longest wait.
+    pub demand: ConsistencyDemand,
+}
+
+impl Command for SyncCommand {
+    const NAME: &'static str = "sync";
+    type Answer = ReplicaReport;
+    type Stream = WithProgress<ReplicaReport>;
+}
+
+/// Spreads or deletes an object, and waits for other nodes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ChangeObjectCommand {
+    /// The object.
+    pub object: ObjectQuery,
+    /// The change.
+    pub change: ObjectChange,
+    /// The nodes to wait for.
+    pub demand: ConsistencyDemand,
+}
+command!(ChangeObjectCommand, "placement change-object" => ReplicaReport, NO_TIMEOUT);
+
+/// Returns the owner of a path, and the version on each member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LocateCommand(pub PathRequest);
+command!(LocateCommand, "locate" => LocateReport);
+
+impl LevelService {
+    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        table.add_with_progress(self, |this, command: SyncCommand, progress| async move {
+            this.sync_writes(command, &progress).await
+        });
+        table.add(self, |this, LocateCommand(of)| async move {
+            let volume = this.volumes.require(of.volume)?;
+            this.locate(volume.name(), &of.path).await
+        });
+        table.add(self, |this, command: ChangeObjectCommand| async move {
+            this.change_object(command.object, command.change, command.demand)
+                .await
+        });
+    }
+}

@@ -1,0 +1,45 @@
+//! What a node has yet to receive, and how it sees a peer, as `cellfs status` shows them.
+
+use serde::{Deserialize, Serialize};
+
+/// A peer, as seen by the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerStatus {
+    /// The peer's id.
+    pub node: String,
+    /// The peer's name.
+    pub name: String,
+    /// `connected`, `unreachable`, `left` and the like.
+    pub state: String,
+    /// The peer's address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addr: Option<String>,
+    /// Round trip, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rtt_ms: Option<u64>,
+    /// Commits of the answering node that the peer lacked at its last report; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
+    /// The free disk space that the peer last reported; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// The peer's release; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+}
+
+/// What a node has yet to receive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// An estimate for the running transfers, before compression. 0 while unknown.
+    pub bytes_left: u64,
+    /// Such bytes per second.
+    pub rate: u64,
+    /// Large files whose download has not begun.
+    pub files_waiting: u64,
+    /// Whether commits are arriving. Later commits and their large files are not counted yet.
+    pub more_may_follow: bool,
+    /// Why commits or large files have not arrived for minutes.
+    pub stall: Option<String>,
+}

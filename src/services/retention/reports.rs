@@ -1,0 +1,226 @@
+//! The reports of `cellfs retention`, `purge` and `gc`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::path::VolumePath;
+use crate::base::retention_policy::RetentionPolicy;
+use crate::services::mirrors::commands::MirrorHold;
+
+/// The result of compacting a volume's repository.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct VolumeGcReport {
+    /// The volume's name.
+    pub volume: String,
+    /// The size before compaction.
+    pub before: RepoSizeReport,
+    /// The size after compaction.
+    pub after: RepoSizeReport,
+    /// The duration.
+    pub seconds: f64,
+    /// The deletion of expired large content.
+    #[serde(default)]
+    pub expiry: ExpiryReport,
+}
+
+/// The size of a repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepoSizeReport {
+    /// Number of packs.
+    pub packs: u64,
+    /// Number of packed objects, counting duplicates.
+    pub objects: u64,
+    /// Bytes on the disk, with indexes.
+    pub bytes: u64,
+}
+
+/// What a purge removes, and how far the nodes are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeReport {
+    /// The volume's name.
+    pub volume: String,
+    /// Whether the request was a dry run.
+    pub dry_run: bool,
+    /// The latest of the selected versions, oldest first.
+    pub versions: Vec<PurgeVersionReport>,
+    /// The number of selected versions.
+    pub total: u64,
+    /// Files whose current content is old enough for `before`, and stays.
+    pub kept_paths: Vec<VolumePath>,
+    /// The other paths that lose the content too.
+    #[serde(default)]
+    pub other_paths: Vec<PurgeOtherPath>,
+    /// The number of commits that get new ids.
+    pub rewritten_commits: u64,
+    /// The branches and tags that get new values.
+    pub rewritten_refs: Vec<String>,
+    /// Identifies the selected content.
+    pub fingerprint: String,
+    /// The purge that was made, or without a path all purges, latest first.
+    pub purges: Vec<ListedPurge>,
+}
+
+/// One piece of content that a purge removes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeVersionReport {
+    /// Where the content was found.
+    pub path: VolumePath,
+    /// When the content was written, in Unix seconds.
+    pub time: u64,
+    /// The id of the git blob, or of a large file's pointer.
+    pub blob: String,
+    /// The size of the content.
+    pub bytes: u64,
+    /// Whether the folder has the content now.
+    pub current: bool,
+}
+
+/// A path outside the selection that has had selected content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeOtherPath {
+    /// A file, or in a long list the directory of several files.
+    pub path: VolumePath,
+    /// The number of files.
+    pub files: u64,
+    /// A branch or tag that has the content there now.
+    #[serde(rename = "ref")]
+    pub ref_name: Option<String>,
+}
+
+/// A version or an object that a purge met without having listed it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnlistedVersionReport {
+    /// `held`, `accepted` or `removed`.
+    pub state: String,
+    /// The path of a version.
+    pub path: Option<VolumePath>,
+    /// The id of an object.
+    pub object: Option<String>,
+    /// The id of the git blob, or of a large file's pointer.
+    pub blob: String,
+    /// The size of the content.
+    pub bytes: u64,
+    /// The name of the node that found a version.
+    pub node: Option<String>,
+}
+
+/// A purge with the progress of each member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedPurge {
+    /// The path that the user named.
+    pub path: VolumePath,
+    /// The time of the purge in Unix seconds.
+    pub time: u64,
+    /// The members.
+    pub nodes: Vec<PurgeNodeState>,
+    /// The first of the versions and objects that the purge did not list, held ones first.
+    #[serde(default)]
+    pub unlisted: Vec<UnlistedVersionReport>,
+    /// The number of such versions and objects.
+    #[serde(default)]
+    pub unlisted_total: u64,
+}
+
+/// One member's progress with a purge.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeNodeState {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// `done`, `working`, `in-use`, `held` or `away`.
+    pub state: String,
+}
+
+/// A policy, and its effect on the large content of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionReport {
+    /// The volume's name.
+    pub volume: String,
+    /// Null if everything is kept.
+    pub policy: Option<RetentionPolicy>,
+    /// Whether the request was a dry run.
+    pub dry_run: bool,
+    /// The kept content, by reason.
+    pub kept: Vec<KeptContent>,
+    /// The content that the node has no reason to keep.
+    pub expired: ContentAmount,
+    /// The effect on commits and small files. Null if the policy keeps them all.
+    #[serde(default)]
+    pub history: Option<HistoryReport>,
+    /// The members that have not confirmed a new policy yet.
+    pub unreached: Vec<String>,
+    /// What a new policy expires that the previous one keeps. Null without a new policy.
+    #[serde(default)]
+    pub loss: Option<PolicyLoss>,
+}
+
+/// The content of a volume that a change of the policy expires at once, on all nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyLoss {
+    /// The versions of large files.
+    pub versions: u64,
+    /// The sum of their lengths.
+    pub bytes: u64,
+    /// The commits of the continuous history.
+    pub commits: u64,
+    /// The daily and monthly states before the cut.
+    pub snapshots: u64,
+    /// The bytes of old commits on the branches and tags that the policy newly names.
+    pub ref_bytes: u64,
+}
+
+/// The effect of a policy on the repository of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryReport {
+    /// Patterns of the branches and tags that are cut like the default branch.
+    pub refs: Vec<String>,
+    /// The time of the last cut in Unix seconds, or null before the first.
+    pub complete_from: Option<u64>,
+    /// The commits that the policy keeps.
+    pub commits: u64,
+    /// The older states that the policy keeps.
+    pub snapshots: u64,
+    /// The bytes of those commits and states.
+    pub bytes: u64,
+    /// The bytes that only other branches and tags need.
+    pub ref_bytes: u64,
+    /// The commits that the next cut removes.
+    pub expired_commits: u64,
+    /// An estimate of the bytes that the next cut frees.
+    pub expired_bytes: u64,
+    /// The mirrors for whose sake older commits stay.
+    #[serde(default)]
+    pub held_by: Vec<MirrorHold>,
+}
+
+/// The content that is kept for one reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptContent {
+    /// A fixed name for the reason, such as `daily`.
+    pub reason: String,
+    /// The reason in words.
+    pub description: String,
+    /// The name of the absent member for which the content is kept.
+    pub node: Option<String>,
+    /// The amount on this node.
+    #[serde(flatten)]
+    pub amount: ContentAmount,
+}
+
+/// An amount of large content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentAmount {
+    /// The number of versions and objects.
+    pub versions: u64,
+    /// Their bytes on the disk. Shared chunks count once.
+    pub bytes: u64,
+}
+
+/// The result of deleting expired content.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiryReport {
+    /// The deleted content.
+    pub freed: ContentAmount,
+    /// Why some expired content stays; otherwise null.
+    pub blocked: Option<String>,
+}

@@ -1,0 +1,96 @@
+//! The reports on volumes, their mounts, their conflicts and their local paths.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::VolumeName;
+use crate::base::path::VolumePath;
+
+/// A mounted folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountStatus {
+    /// The folder.
+    pub dir: PathBuf,
+    /// The volume's name.
+    pub volume: String,
+    /// Whether writes are refused.
+    pub read_only: bool,
+}
+
+/// A path with several concurrent versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConflictReport {
+    /// The conflicted path.
+    pub path: VolumePath,
+    /// The version shown at the path. Null if the path was deleted.
+    pub main: Option<VersionReport>,
+    /// The remaining versions, shown as conflict copies.
+    pub copies: Vec<VersionReport>,
+}
+
+/// A version of a conflicted file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionReport {
+    /// The path showing the version.
+    pub path: VolumePath,
+    /// `file`, `link` or `directory`.
+    pub kind: String,
+    /// The author's node id. Empty if unknown.
+    pub node: String,
+    /// The author's name. Empty if unknown.
+    pub name: String,
+    /// The write time in Unix seconds.
+    pub time: i64,
+    /// The size in bytes.
+    pub size: u64,
+}
+
+/// The local paths of a volume, or candidates for such paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IgnoreReport {
+    /// The first of the topmost local paths, sorted.
+    pub local: Vec<VolumePath>,
+    /// The first suggestions, largest first.
+    pub suggestions: Vec<IgnoreSuggestion>,
+    /// The number of omitted paths or suggestions.
+    pub more: u64,
+}
+
+/// A replicated directory that is large and looks generated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IgnoreSuggestion {
+    /// The directory.
+    pub path: VolumePath,
+    /// The number of files below the directory.
+    pub files: u64,
+    /// Their total length.
+    pub bytes: u64,
+}
+
+/// The answer of `cellfs volume create`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeHostsReport {
+    /// The volume.
+    pub name: VolumeName,
+    /// The names of the nodes that store the volume.
+    pub nodes: Vec<String>,
+    /// Whether other nodes may not mount the volume.
+    pub private: bool,
+}
+
+/// One line of `cellfs volume list`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSummary {
+    /// The volume's name.
+    pub name: String,
+    /// The short name of the default branch; null if the volume cannot be opened.
+    pub default_branch: Option<String>,
+    /// The commit that the folder shows; null while the volume is empty.
+    pub view: Option<String>,
+    /// Why the volume cannot be opened; otherwise null.
+    pub error: Option<String>,
+    /// The names of the nodes that store the volume; absent if all do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<Vec<String>>,
+}
