@@ -81,6 +81,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::handover", ANY_EARLIER),
     layer("services::history", ANY_EARLIER),
     layer("services::health", ANY_EARLIER),
+    layer("services::lifecycle", &["base", "control"]),
     layer("services::wiring", ANY_EARLIER),
     layer(
         "interfaces::fuse",

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::handlers::NodeHandlers;
+use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
 
@@ -220,7 +220,11 @@ async fn start_services(
     node.start_mirrors();
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
-    tokio::spawn(control.run(Arc::new(NodeHandlers(node.clone())), node.stop.clone()));
+    let (control, stop) = (Arc::new(control), node.stop.clone());
+    let table = Arc::new(command_table(node));
+    node.jobs.spawn("control", move || {
+        control.clone().run(table.clone(), stop.clone())
+    });
     if origin == MembershipOrigin::Joined {
         first_sync(node, &volume, readiness).await;
     } else {

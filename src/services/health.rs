@@ -3,7 +3,9 @@
 //! All of it is computed on request. Peers are asked for the [content](availability) that is not here,
 //! and why they lack commits.
 
+pub mod commands;
 pub(crate) mod metrics;
+pub mod reports;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
@@ -11,18 +13,19 @@ pub(crate) mod traffic;
 
 use std::sync::Arc;
 
+use self::reports::HealthReport;
 use crate::base::config::NodeOptions;
 use crate::base::jobs::Jobs;
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
-use crate::control::wire::HealthColor::{Red, Yellow};
-use crate::control::wire::{HealthColor, HealthReason, HealthReport};
 use crate::network::peers::MemberState;
 use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
 use crate::services::copies::placement::PlacementService;
 use crate::services::copies::scrub::ScrubService;
 use crate::services::events::EventService;
+use crate::services::handover::reports::HealthColor::{Red, Yellow};
+use crate::services::handover::reports::{HealthColor, HealthReason};
 use crate::services::handover::{HandoverService, availability};
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::gossiped_disk;

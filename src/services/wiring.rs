@@ -18,6 +18,7 @@ use crate::base::jobs::Jobs;
 use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::control::table::CommandTable;
 use crate::network::peers::{NodeKey, PeerEvent, PeerNetwork};
 use crate::network::request::RequestTable;
 use crate::network::transfer::TransferService;
@@ -260,6 +261,26 @@ impl Services {
         self.retention.serve_requests(&mut table);
         self.handover.serve_requests(&mut table);
         self.files.serve_requests(&mut table);
+        table
+    }
+
+    /// Returns the handlers of the commands.
+    pub(crate) fn command_table(&self) -> CommandTable {
+        let mut table = CommandTable::default();
+        self.members.serve_commands(&mut table);
+        self.volumes.serve_commands(&mut table);
+        self.events.serve_commands(&mut table);
+        self.tokens.serve_commands(&mut table);
+        self.messages.serve_commands(&mut table);
+        self.objects.serve_commands(&mut table);
+        self.placement.serve_commands(&mut table);
+        self.scrub.serve_commands(&mut table);
+        self.levels.serve_commands(&mut table);
+        self.mirrors.serve_commands(&mut table);
+        self.retention.serve_commands(&mut table);
+        self.handover.serve_commands(&mut table);
+        self.history.serve_commands(&mut table);
+        self.health.serve_commands(&mut table);
         table
     }
 

@@ -17,14 +17,15 @@ use crate::base::path::VolumePath;
 use crate::base::readable::format_bytes;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{
-    DeferredDrop, FileHolder, FilePlacement, MemberTags, PathRequest, PinReport, PinRequest,
-    PlacementReport, TagsRequest,
-};
 use crate::network::peers::MemberState;
 use crate::services::blocking::Blocking;
+use crate::services::copies::commands::{PinCommand, TagsCommand};
 use crate::services::copies::keep::rules::KeepRuleReason;
+use crate::services::copies::reports::{
+    DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PlacementReport,
+};
 use crate::services::roles::tags;
+use crate::services::volumes::commands::PathRequest;
 use crate::volume::Volume;
 use crate::volume::paths::{LargeFileAtPath, ViewPathResolver};
 
@@ -80,7 +81,7 @@ fn path_of(p: &LargeFileAtPath) -> VolumePath {
 }
 
 impl PlacementService {
-    /// See [`crate::control::node::ControlApi::whereabouts`].
+    /// Lists the large files at a path and the nodes holding the files.
     pub(crate) async fn whereabouts(
         self: &Arc<Self>,
         what: PathRequest,
@@ -234,8 +235,8 @@ impl PlacementService {
         }
     }
 
-    /// See [`crate::control::node::ControlApi::pin`].
-    pub(crate) async fn pin(self: &Arc<Self>, what: PinRequest) -> CommandResult<PinReport> {
+    /// Sets or removes a path's pin rule, and drops the copies of excluded files.
+    pub(crate) async fn pin(self: &Arc<Self>, what: PinCommand) -> CommandResult<PinReport> {
         let v = self.volumes.require(what.volume)?;
         if what.kept == Some(true) && self.options.keep == KeepPolicy::None {
             return Err(CommandError::failed("this node runs with --keep none")
@@ -315,10 +316,10 @@ impl PlacementService {
         Ok(())
     }
 
-    /// See [`crate::control::node::ControlApi::tags`].
+    /// Optionally sets the node's tags, and lists the members' tags.
     pub(crate) async fn tags(
         self: &Arc<Self>,
-        what: TagsRequest,
+        what: TagsCommand,
     ) -> CommandResult<Vec<MemberTags>> {
         let peers = self.members.require_peers()?.clone();
         if let Some(set) = what.set {
