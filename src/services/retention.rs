@@ -185,6 +185,7 @@ impl RetentionService {
     async fn run_pass_if_due(self: &Arc<Self>, volume: &Arc<Volume>, schedule: &mut PassSchedule) {
         let heads = volume.view().heads.iter().map(|head| head.id).collect();
         let inputs = (heads, self.settings.current().digest());
+        // A pass over a changing view is wasted: the members lack its newest commits.
         let is_quiet = std::mem::replace(&mut schedule.inputs, inputs) == schedule.inputs;
         if !is_quiet {
             schedule.pause = Duration::ZERO;
@@ -291,6 +292,7 @@ impl RetentionService {
             stats.live_bytes + stats.dead_bytes + stats.container_bytes
         };
         let before = disk_use();
+        // The policy may have changed while the members were asked.
         if !files.is_empty() && self.inventory.stored_policy(volume.name()) == survey.setting {
             let all_heads = survey.contents.values().flat_map(|it| &it.heads);
             let order = ExpiryOrder {

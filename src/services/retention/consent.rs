@@ -57,6 +57,7 @@ pub(super) async fn find_needed(
             .roles
             .hosts_volume(service.members.id(), &request.volume)
     {
+        // This node will never get the volume, so waiting for its commits would block forever.
         return Ok(Some(vec![false; request.files.len()]));
     }
     let caught_up = || async {
@@ -113,6 +114,7 @@ impl RetentionService {
                     _ => Err(self.explain_silence(peer)),
                 };
                 let why = answer.as_ref().err().copied();
+                // Missing knowledge keeps content.
                 let flags = answer.unwrap_or_else(|_| vec![true; batch.len()]);
                 if flags.contains(&true) {
                     let why = why.unwrap_or("still needs some of the content");

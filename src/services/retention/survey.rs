@@ -127,6 +127,7 @@ impl RetentionService {
         volume.set_expired(survey.view.clone(), survey.expired_heads());
         let (store, uploads) = (&self.state.ledger, &mut survey.pending_uploads);
         (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
+        // The volume forgets uploads at a restart, and only the ledger protects them afterwards.
         store.save(SaveUrgency::Now);
         Ok(survey)
     }
@@ -154,6 +155,7 @@ impl RetentionService {
         setting: Option<PolicySetting>,
         asked: &[NodeId],
     ) -> VolumeResult<ContentSurvey> {
+        // The time comes first: whatever happens during the survey is then newer than the verdict.
         let (decided_ms, view) = (clock::now_ms(), volume.view());
         // The scan takes the cached mark off content that has returned to the view.
         self.keep.scan_now(volume)?;
@@ -185,6 +187,7 @@ impl RetentionService {
         let basis = (survey.policy, decided_ms);
         let judge = deletion_judge(self, (volume, &survey.view), basis, asked);
         self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
+        // A member that is dropping its copy relies on this one, even if it has expired here.
         let promises = self.promise_book.lock_promises();
         let deletable = survey.contents.iter().filter(|(_, it)| {
             let is_promised = |head| promises.is_bound(volume.name(), head);
@@ -206,6 +209,7 @@ impl RetentionService {
         let earlier_uploads = self.state.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();
         let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
+        // A ref can name git-lfs content of which this node has no manifest.
         for sha256 in refs.current.iter().chain(&refs.former) {
             heads.entry(*sha256).or_default();
         }

@@ -147,6 +147,7 @@ impl PlacementService {
         let _eviction_guard = volume.block_eviction();
         let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
         if is_complete {
+            // The mark lets peers rely on the copy, so the chunks must be durable first.
             volume.chunks()?.flush()?;
             volume.mark_retained_unless_cached(&[head])?;
             self.passes.request_pass();
@@ -164,6 +165,7 @@ impl PlacementService {
             let item = state.items.get(&head);
             item.is_some_and(|it| it.stance == KeepStance::Keeps || it.copies.is_none())
         };
+        // A scan may want the same download for a rule of this node.
         if cancel && !is_kept_by_rule {
             self.transfers.unkeep(volume.name(), vec![head]);
             self.keep.mark_incomplete_as_cached(volume, &[head])?;
@@ -192,6 +194,7 @@ impl PlacementService {
             self.end_download(&running, !is_replaced)?;
         }
         missing.retain(|it| {
+            // A new copy on a connected node is a reason to try again at once.
             let is_paused = queue
                 .stalled
                 .get(&it.key)
@@ -265,6 +268,7 @@ impl PlacementService {
             .peers()
             .is_none_or(|peers| peers.connected().is_empty())
         {
+            // Each attempt would only stall. The next link brings a new pass.
             queue.waiting.clear();
         }
         let starting = queue.take_startable();
@@ -275,6 +279,7 @@ impl PlacementService {
                 .learn_manifest(&it.volume, Sha256(it.item.sha256))
         });
         Handle::current().block_on(join_all(lookups));
+        // A scan would cancel the downloads as unwanted before they are noted as arriving.
         let _scan_guard = (!starting.is_empty()).then(|| self.scans.exclude_scans());
         let mut started = Vec::new();
         for copy in starting {
@@ -301,6 +306,7 @@ impl PlacementService {
         }
         for running in started {
             let (copy, head) = (&running.copy, running.head);
+            // The cache, or other versions, may have all the chunks already.
             if self.retain_if_complete(&copy.volume, head)? {
                 continue;
             }

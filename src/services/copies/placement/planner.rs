@@ -71,6 +71,7 @@ impl VolumePlanner<'_> {
             _ if self.downloads.is_running(key) => LocalCopy::Arriving,
             _ => LocalCopy::Absent,
         };
+        // This node's published claim is from the last pass; the disk knows better.
         claims[own] = CopyClaim {
             is_held: local == LocalCopy::Complete,
             stance: item.stance,
@@ -86,6 +87,7 @@ impl VolumePlanner<'_> {
         let (action, owners) = self.pass.plan(&content, local, &mut claims);
         let tally = &mut self.outcome.tally;
         let copies = tally.add(&content, is_old, &owners, self.pass.conditions, &claims);
+        // A missing claim means the default, so the feed carries only what a node holds or declines.
         if claims[own] != CopyClaim::default() {
             self.outcome.claims.insert(key, claims[own]);
         }
@@ -111,6 +113,7 @@ impl VolumePlanner<'_> {
                     .surplus
                     .push((is_file.then_some(item.slot), copy));
             }
+            // With too few owners the old version never leaves, and must not hold up its file.
             (PlacementAction::AwaitOwners, _)
                 if is_old && owners.len() >= content.copies.into() =>
             {
@@ -168,6 +171,7 @@ impl VolumePlanner<'_> {
             ItemKind::OldVersion => (3, copies > 0 && !self.slots.arriving.contains(&item.slot)),
         };
         let count = &mut self.outcome.missing_counts[urgency];
+        // The next step cancels a running download that this list lacks.
         if may_start && *count < QUEUED_MAX || is_new || self.downloads.is_running(key) {
             *count += 1;
             self.outcome.missing.push(MissingCopy {

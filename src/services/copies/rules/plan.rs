@@ -67,11 +67,13 @@ impl PlacementPass<'_> {
         claims[self.own].is_held = local == LocalCopy::Complete;
         let mut owners = self.layout.owners(content, self.conditions, claims);
         let by_rule = claims[self.own].stance == KeepStance::Keeps;
+        // A running download has its room already, and a rule of the user outranks the reserve.
         if owners.contains(&self.own) && local == LocalCopy::Absent && !by_rule {
             if let Some(room) = self.room.checked_sub(content.len) {
                 self.room = room;
             } else {
                 self.declined_bytes = self.declined_bytes.saturating_add(content.len);
+                // The published refusal makes every node choose the same next owner.
                 claims[self.own].stance = KeepStance::Declines;
                 owners = self.layout.owners(content, self.conditions, claims);
             }
@@ -91,6 +93,7 @@ impl PlacementPass<'_> {
         owners: &[usize],
         claims: &[CopyClaim],
     ) -> PlacementAction {
+        // A drop never takes the content below either of the two numbers.
         let promises = self.promises_min.max(content.copies.into());
         // Only owners are asked if there are enough, so the remaining copies are in distinct zones.
         let may_ask = |at: &usize| owners.contains(at) || owners.len() < promises as usize;

@@ -160,14 +160,18 @@ fn erase_for(
                 .transfers
                 .discard(volume.name(), order.heads.clone());
             let deleted = volume.delete_expired(&order, &service.placement.known_files(volume)?)?;
+            // Some content is in use. Without the mark below, the deletion stays due.
             if deleted.len() < order.heads.len() {
                 return Ok(());
             }
+            // Deleted chunks stay readable in their packs until the packs are rewritten.
             volume.chunks()?.compact(0)?;
         }
+        // An interrupted download may hold a part of a purged chunk.
         if volume.has_chunks() {
             volume.chunks()?.partial.clear()?;
         }
+        // The marks come last, so that a crash repeats the deletion.
         if receipt != note.to {
             volume.remover().mark_erased(receipt)?;
         }
