@@ -6,7 +6,7 @@
 //! Threads: any that may block.
 
 pub(crate) mod kept_versions;
-pub mod kinds;
+pub(crate) mod kinds;
 pub(crate) mod policy;
 #[cfg(test)]
 mod tests;

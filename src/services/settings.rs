@@ -6,7 +6,7 @@
 //! Invariant: a change is on disk before it is acknowledged. Readers take a snapshot and never wait
 //! for the disk.
 
-pub mod map;
+pub(crate) mod map;
 
 use std::io;
 use std::path::{Path, PathBuf};

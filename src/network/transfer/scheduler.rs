@@ -18,14 +18,14 @@
 //! A single task owns the scheduler, supplies monotonic time in milliseconds, and sends
 //! [`SchedulerInput::Tick`] about every 50 ms. [`upload_queue`] orders uploads.
 
-pub mod chunk_set;
+pub(crate) mod chunk_set;
 mod file;
 mod pace;
 mod peer;
 mod plan;
 #[cfg(test)]
 mod tests;
-pub mod upload_queue;
+pub(crate) mod upload_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -39,26 +39,26 @@ use pace::DownloadPacer;
 use peer::ScheduledPeer;
 
 /// A caller-assigned file number. Lower numbers are downloaded first.
-pub type DownloadId = u64;
+pub(crate) type DownloadId = u64;
 /// A caller-assigned number for a reader waiting for part of a file.
-pub type ReaderId = u64;
+pub(crate) type ReaderId = u64;
 
 /// Maximum number of open files. The caller queues further files.
-pub const FILES_MAX: usize = 64;
+pub(crate) const FILES_MAX: usize = 64;
 /// Maximum number of waiting readers.
-pub const READERS_MAX: usize = 256;
+pub(crate) const READERS_MAX: usize = 256;
 /// Maximum bytes in flight across peers.
-pub const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 /// Additional bytes in flight allowed for urgent chunks.
-pub const URGENT_BYTES_MAX: u64 = 8 << 20;
+pub(crate) const URGENT_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of files per availability query.
-pub const QUERY_FILES_MAX: usize = 64;
+pub(crate) const QUERY_FILES_MAX: usize = 64;
 /// Maximum number of tracked peers.
 const PEERS_MAX: usize = 4096;
 
 /// The priority of a chunk request, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RequestClass {
+pub(crate) enum RequestClass {
     /// A reader is blocked on the chunk.
     Urgent,
     /// Read-ahead.
@@ -69,7 +69,7 @@ pub enum RequestClass {
 
 /// Why a chunk request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChunkFailure {
+pub(crate) enum ChunkFailure {
     /// The peer does not have the chunk.
     Absent,
     /// The peer's upload queue is full.
@@ -84,7 +84,7 @@ pub enum ChunkFailure {
 
 /// An event for the scheduler.
 #[derive(Debug, Clone)]
-pub enum SchedulerInput {
+pub(crate) enum SchedulerInput {
     /// Registers a file. Without `keep`, only chunks needed by readers are downloaded.
     Open {
         /// The file.
@@ -176,7 +176,7 @@ pub enum SchedulerInput {
 
 /// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SchedulerOutput {
+pub(crate) enum SchedulerOutput {
     /// Ask a peer for its chunks of the files.
     QueryAvailability {
         /// The peer to query.
@@ -214,7 +214,7 @@ pub enum SchedulerOutput {
 
 /// Why a download is stalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StallReason {
+pub(crate) enum StallReason {
     /// No peer is connected.
     NoPeer,
     /// No connected peer has the missing chunks.
@@ -227,7 +227,7 @@ pub enum StallReason {
 
 /// The download progress of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DownloadProgress {
+pub(crate) struct DownloadProgress {
     /// Bytes missing when the file was opened.
     pub total: u64,
     /// Bytes still missing.
@@ -242,7 +242,7 @@ pub struct DownloadProgress {
 
 /// Download statistics for a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerDownloadStats {
+pub(crate) struct PeerDownloadStats {
     /// The peer.
     pub peer: NodeId,
     /// Recent rate in chunk bytes per second.
@@ -269,7 +269,7 @@ struct WaitingReader {
 
 /// Decides when to request a chunk and from which peer.
 #[derive(Debug)]
-pub struct ChunkScheduler {
+pub(crate) struct ChunkScheduler {
     files: BTreeMap<DownloadId, ScheduledFile>,
     peers: BTreeMap<NodeId, ScheduledPeer>,
     readers: BTreeMap<ReaderId, WaitingReader>,
@@ -287,7 +287,7 @@ pub struct ChunkScheduler {
 impl ChunkScheduler {
     /// Creates a scheduler whose random choices follow from `seed`.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             files: BTreeMap::new(),
             peers: BTreeMap::new(),
@@ -302,7 +302,7 @@ impl ChunkScheduler {
     }
 
     /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
-    pub fn handle(&mut self, input: SchedulerInput, now: u64) -> Vec<SchedulerOutput> {
+    pub(crate) fn handle(&mut self, input: SchedulerInput, now: u64) -> Vec<SchedulerOutput> {
         let mut out = Vec::new();
         match input {
             SchedulerInput::Open {
@@ -383,7 +383,7 @@ impl ChunkScheduler {
 
     /// Returns the files of which a peer has yet to send requested chunks.
     #[must_use]
-    pub fn files_requested_from(&self, peer: NodeId) -> BTreeSet<DownloadId> {
+    pub(crate) fn files_requested_from(&self, peer: NodeId) -> BTreeSet<DownloadId> {
         let requests = self
             .peers
             .get(&peer)
@@ -393,7 +393,7 @@ impl ChunkScheduler {
     }
 
     /// Moves the time at which a reader gives up.
-    pub fn postpone(&mut self, reader: ReaderId, deadline: u64) {
+    pub(crate) fn postpone(&mut self, reader: ReaderId, deadline: u64) {
         if let Some(reader) = self.readers.get_mut(&reader) {
             reader.deadline = deadline;
         }
@@ -636,7 +636,7 @@ impl ChunkScheduler {
 
     /// Returns a file's download progress.
     #[must_use]
-    pub fn progress(&self, file: DownloadId, now: u64) -> Option<DownloadProgress> {
+    pub(crate) fn progress(&self, file: DownloadId, now: u64) -> Option<DownloadProgress> {
         let f = self.files.get(&file)?;
         Some(DownloadProgress {
             total: f.total,
@@ -649,7 +649,7 @@ impl ChunkScheduler {
 
     /// Returns statistics for the connected peers.
     #[must_use]
-    pub fn peer_stats(&self, now: u64) -> Vec<PeerDownloadStats> {
+    pub(crate) fn peer_stats(&self, now: u64) -> Vec<PeerDownloadStats> {
         let up = self.peers.iter().filter(|(_, p)| p.up);
         up.map(|(peer, p)| PeerDownloadStats {
             peer: *peer,
@@ -664,7 +664,7 @@ impl ChunkScheduler {
 
     /// Returns the total bytes in flight.
     #[cfg(test)]
-    pub fn in_flight(&self) -> u64 {
+    pub(crate) fn in_flight(&self) -> u64 {
         self.in_flight
     }
 }

@@ -35,16 +35,16 @@ use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::splice::{self, BASE_CHUNKS_MAX};
 
 /// Response status: the chunk follows.
-pub const GIVEN: u8 = 1;
+pub(crate) const GIVEN: u8 = 1;
 /// Response status: the server does not have the chunk.
-pub const ABSENT: u8 = 0;
+pub(crate) const ABSENT: u8 = 0;
 /// Response status: the upload queue is full.
-pub const BUSY: u8 = 2;
+pub(crate) const BUSY: u8 = 2;
 
 /// Response status: a delta follows.
-pub const SPLICED: u8 = 3;
+pub(crate) const SPLICED: u8 = 3;
 /// Response status: the compressed chunk follows.
-pub const PACKED: u8 = 4;
+pub(crate) const PACKED: u8 = 4;
 
 const NOTHING: u8 = 0;
 const WHOLE: u8 = 1;
@@ -54,11 +54,11 @@ const BITS: u8 = 3;
 /// A malformed transfer message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not {0}")]
-pub struct TransferDecodeError(&'static str);
+pub(crate) struct TransferDecodeError(&'static str);
 
 /// Asks for a peer's chunks of several files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AvailabilityQuery {
+pub(crate) struct AvailabilityQuery {
     /// The files' volume.
     pub volume: VolumeName,
     /// The files' manifest heads.
@@ -76,7 +76,7 @@ impl PeerRequest for AvailabilityQuery {
 
 /// Asks for a whole chunk, uncompressed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRequest {
+pub(crate) struct ChunkRequest {
     /// The chunk's volume.
     pub volume: VolumeName,
     /// The priority, with 0 the most urgent.
@@ -96,7 +96,7 @@ impl PeerRequest for ChunkRequest {
 /// Asks for what follows the given number of bytes in a chunk, which may be compressed. Release 0.1.0
 /// does not know this request.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ChunkRestRequest(pub ChunkRequest, pub u32);
+pub(crate) struct ChunkRestRequest(pub ChunkRequest, pub u32);
 
 impl PeerRequest for ChunkRestRequest {
     type Answer = RequestStreams;
@@ -108,7 +108,12 @@ impl PeerRequest for ChunkRestRequest {
 impl ChunkRequest {
     /// Creates a request with up to [`BASE_CHUNKS_MAX`] of the given delta bases.
     #[must_use]
-    pub fn new(volume: VolumeName, class: RequestClass, chunk: ChunkId, bases: &[ChunkId]) -> Self {
+    pub(crate) fn new(
+        volume: VolumeName,
+        class: RequestClass,
+        chunk: ChunkId,
+        bases: &[ChunkId],
+    ) -> Self {
         let class = match class {
             RequestClass::Urgent => 0,
             RequestClass::Ahead => 1,
@@ -124,7 +129,7 @@ impl ChunkRequest {
 
     /// Returns the priority.
     #[must_use]
-    pub fn class(&self) -> RequestClass {
+    pub(crate) fn class(&self) -> RequestClass {
         match self.class {
             0 => RequestClass::Urgent,
             1 => RequestClass::Ahead,
@@ -134,12 +139,12 @@ impl ChunkRequest {
 
     /// Returns the requested chunk's id.
     #[must_use]
-    pub fn chunk(&self) -> ChunkId {
+    pub(crate) fn chunk(&self) -> ChunkId {
         ChunkId(self.name)
     }
 
     /// Returns the delta bases. A server ignores those beyond [`BASE_CHUNKS_MAX`].
-    pub fn bases(&self) -> Vec<ChunkId> {
+    pub(crate) fn bases(&self) -> Vec<ChunkId> {
         let bases = self.bases.iter().take(BASE_CHUNKS_MAX);
         bases.copied().map(ChunkId).collect()
     }
@@ -147,7 +152,7 @@ impl ChunkRequest {
 
 /// The header preceding a delta.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeltaHeader {
+pub(crate) struct DeltaHeader {
     /// Bit mask of the offered bases used. The delta refers to the used bases concatenated in
     /// request order.
     pub used: u8,
@@ -157,11 +162,11 @@ pub struct DeltaHeader {
 
 impl DeltaHeader {
     /// The encoded size.
-    pub const BYTES: usize = 5;
+    pub(crate) const BYTES: usize = 5;
 
     /// Encodes the header.
     #[must_use]
-    pub fn encode(&self) -> [u8; Self::BYTES] {
+    pub(crate) fn encode(&self) -> [u8; Self::BYTES] {
         let [a, b, c, d] = self.len.to_le_bytes();
         [self.used, a, b, c, d]
     }
@@ -170,7 +175,7 @@ impl DeltaHeader {
     ///
     /// # Errors
     /// Fails if the delta uses a base that was not offered, or is too long.
-    pub fn decode(
+    pub(crate) fn decode(
         bytes: [u8; Self::BYTES],
         base_count: usize,
         chunk_len: u32,
@@ -189,7 +194,7 @@ impl DeltaHeader {
 
 /// Returns the maximum encoded availability size for a file with the given chunk count.
 #[must_use]
-pub fn availability_bytes_max(chunks: u32) -> usize {
+pub(crate) fn availability_bytes_max(chunks: u32) -> usize {
     1 + (chunks as usize).div_ceil(8)
 }
 
@@ -204,7 +209,7 @@ fn read_varint(bytes: &mut &[u8]) -> Result<u32, TransferDecodeError> {
 }
 
 /// Appends a file's encoded availability to `out`.
-pub fn write_availability(out: &mut Vec<u8>, held: &ChunkAvailability) {
+pub(crate) fn write_availability(out: &mut Vec<u8>, held: &ChunkAvailability) {
     let chunks = match held {
         ChunkAvailability::Nothing => return out.push(NOTHING),
         ChunkAvailability::Whole => return out.push(WHOLE),
@@ -239,7 +244,7 @@ pub fn write_availability(out: &mut Vec<u8>, held: &ChunkAvailability) {
 ///
 /// # Errors
 /// Fails if the encoding is malformed.
-pub fn read_availability(
+pub(crate) fn read_availability(
     bytes: &mut &[u8],
     len: u32,
 ) -> Result<ChunkAvailability, TransferDecodeError> {

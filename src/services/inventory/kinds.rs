@@ -17,7 +17,7 @@ use crate::model::lifetime::{ContentFacts, KeepReason, RetentionJudge};
 
 /// The role of a piece of large content. Commits and small files are on every host of their volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ContentKind {
+pub(crate) enum ContentKind {
     /// A large file of the folder has the content.
     File,
     /// The content was stored by id.
@@ -41,7 +41,7 @@ pub enum ContentKind {
 
 /// How commands and background jobs treat a kind of content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ContentRules {
+pub(crate) struct ContentRules {
     /// A node may not leave with the last copy.
     pub must_survive: bool,
     /// The health is red while no reachable node has the content. Of a branch or tag, only the tip
@@ -60,7 +60,7 @@ pub struct ContentRules {
 impl ContentKind {
     /// Returns the rules for this kind.
     #[must_use]
-    pub const fn rules(self) -> ContentRules {
+    pub(crate) const fn rules(self) -> ContentRules {
         let (must_survive, is_current, spreads_by_itself, is_synced, is_placed_as_version, noun) =
             match self {
                 Self::File => (true, true, true, true, false, "file"),
@@ -93,7 +93,7 @@ impl ContentKind {
     /// Returns whether content that no reachable node has is missing, rather than never uploaded.
     /// A host of the volume that is away may have got an upload.
     #[must_use]
-    pub fn is_missing(self, has_manifest: bool, is_host_away: bool) -> bool {
+    pub(crate) fn is_missing(self, has_manifest: bool, is_host_away: bool) -> bool {
         self != Self::LfsFile || has_manifest || is_host_away
     }
 }
@@ -111,7 +111,7 @@ pub enum CopyHolding {
 
 /// The policy at one moment, as it applies to snapshots.
 #[derive(Clone, Debug, Default)]
-pub struct SnapshotJudge {
+pub(crate) struct SnapshotJudge {
     /// `None` without a policy.
     horizon_ms: Option<u64>,
     day_ends_ms: Vec<u64>,
@@ -121,7 +121,7 @@ pub struct SnapshotJudge {
 impl SnapshotJudge {
     /// Applies a policy at `now_ms`.
     #[must_use]
-    pub fn new(policy: Option<RetentionPolicy>, now_ms: u64) -> Self {
+    pub(crate) fn new(policy: Option<RetentionPolicy>, now_ms: u64) -> Self {
         policy.map_or_else(Self::default, |policy| Self {
             horizon_ms: Some(policy.horizon_ms(now_ms)),
             day_ends_ms: policy.day_ends_ms(now_ms),
@@ -143,7 +143,7 @@ impl SnapshotJudge {
 
 /// Returns the kind of a piece of content, and the first reason to keep it on a disk.
 #[must_use]
-pub fn classify(
+pub(crate) fn classify(
     evidence: &ContentEvidence<'_>,
     (judge, snapshot_judge): (&RetentionJudge, &SnapshotJudge),
 ) -> (ContentKind, Option<KeepReason>) {

@@ -23,20 +23,20 @@ use crate::network::replicated_set::ReplicatedSet;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::SETTINGS);
 /// Longest key.
-pub const KEY_BYTES_MAX: usize = 512;
+pub(crate) const KEY_BYTES_MAX: usize = 512;
 /// Longest value.
-pub const VALUE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 /// A node refuses a local change that grows the map beyond this size.
-pub const LOCAL_BYTES_MAX: usize = 8 << 20;
+pub(crate) const LOCAL_BYTES_MAX: usize = 8 << 20;
 /// Largest map. The margin over [`LOCAL_BYTES_MAX`] holds changes made during partitions.
-pub const TOTAL_BYTES_MAX: usize = 32 << 20;
+pub(crate) const TOTAL_BYTES_MAX: usize = 32 << 20;
 /// Keys whose values hold credentials. With those, a read-only member could write elsewhere.
 const SECRET_PREFIXES: [&str; 1] = ["mirror/"];
 /// Upper bound of an entry's encoded size without key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// A hash of an entry.
-pub type SettingId = [u8; 16];
+pub(crate) type SettingId = [u8; 16];
 
 /// Why a setting cannot be changed or loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

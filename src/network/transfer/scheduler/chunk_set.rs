@@ -5,7 +5,7 @@
 
 /// A bitmap of a file's chunk indices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChunkSet {
+pub(crate) struct ChunkSet {
     words: Vec<u64>,
     len: u32,
     count: u32,
@@ -14,7 +14,7 @@ pub struct ChunkSet {
 impl ChunkSet {
     /// Creates an empty set for a file of `len` chunks.
     #[must_use]
-    pub fn none(len: u32) -> Self {
+    pub(crate) fn none(len: u32) -> Self {
         Self {
             words: vec![0; (len as usize).div_ceil(64)],
             len,
@@ -24,7 +24,7 @@ impl ChunkSet {
 
     /// Creates a full set for a file of `len` chunks.
     #[must_use]
-    pub fn all(len: u32) -> Self {
+    pub(crate) fn all(len: u32) -> Self {
         let mut out = Self::none(len);
         out.words.fill(u64::MAX);
         if let Some(last) = out.words.last_mut()
@@ -38,41 +38,41 @@ impl ChunkSet {
 
     /// Returns the number of chunks in the file.
     #[must_use]
-    pub fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         self.len
     }
 
     /// Returns the number of chunks in the set.
     #[cfg(test)]
-    pub fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.count
     }
 
     /// Returns whether the set is empty.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Returns whether the set holds every chunk.
     #[must_use]
-    pub fn is_all(&self) -> bool {
+    pub(crate) fn is_all(&self) -> bool {
         self.count == self.len
     }
 
     /// Returns whether the set holds chunk `n`.
     #[must_use]
-    pub fn has(&self, n: u32) -> bool {
+    pub(crate) fn has(&self, n: u32) -> bool {
         self.word(n as usize / 64) & (1 << (n % 64)) != 0
     }
 
     /// Inserts a chunk. Returns whether the set changed.
-    pub fn insert(&mut self, n: u32) -> bool {
+    pub(crate) fn insert(&mut self, n: u32) -> bool {
         self.set(n, true)
     }
 
     /// Removes a chunk. Returns whether the set changed.
-    pub fn remove(&mut self, n: u32) -> bool {
+    pub(crate) fn remove(&mut self, n: u32) -> bool {
         self.set(n, false)
     }
 
@@ -93,7 +93,7 @@ impl ChunkSet {
 
     /// Returns the first index at or after `from`.
     #[must_use]
-    pub fn next(&self, from: u32) -> Option<u32> {
+    pub(crate) fn next(&self, from: u32) -> Option<u32> {
         let first = from as usize / 64;
         let mut mask = u64::MAX << (from % 64);
         for (at, w) in self.words.iter().enumerate().skip(first) {
@@ -109,7 +109,7 @@ impl ChunkSet {
     }
 
     /// Iterates in order over the indices at or after `from`.
-    pub fn iter_from(&self, from: u32) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn iter_from(&self, from: u32) -> impl Iterator<Item = u32> + '_ {
         let mut at = Some(from);
         std::iter::from_fn(move || {
             let n = self.next(at?)?;
@@ -119,7 +119,7 @@ impl ChunkSet {
     }
 
     /// Iterates over runs of consecutive indices, as (start, length).
-    pub fn runs(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         let mut at = 0;
         std::iter::from_fn(move || {
             let first = self.next(at)?;
@@ -135,7 +135,7 @@ impl ChunkSet {
     }
 
     /// Returns a 64-bit word of the bitmap, or zero past the end.
-    pub fn word(&self, at: usize) -> u64 {
+    pub(crate) fn word(&self, at: usize) -> u64 {
         self.words.get(at).copied().unwrap_or(0)
     }
 
@@ -147,7 +147,7 @@ impl ChunkSet {
 
 /// The chunks of a file held by a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChunkAvailability {
+pub(crate) enum ChunkAvailability {
     /// The peer has no chunks or does not know the file.
     Nothing,
     /// The peer has the listed chunks.
@@ -159,7 +159,7 @@ pub enum ChunkAvailability {
 impl ChunkAvailability {
     /// Classifies a set as empty, partial or complete.
     #[must_use]
-    pub fn from_set(chunks: ChunkSet) -> Self {
+    pub(crate) fn from_set(chunks: ChunkSet) -> Self {
         if chunks.is_empty() {
             Self::Nothing
         } else if chunks.is_all() {
@@ -171,7 +171,7 @@ impl ChunkAvailability {
 
     /// Returns whether the peer has chunk `n`.
     #[must_use]
-    pub fn has(&self, n: u32) -> bool {
+    pub(crate) fn has(&self, n: u32) -> bool {
         match self {
             Self::Nothing => false,
             Self::Some(p) => p.has(n),

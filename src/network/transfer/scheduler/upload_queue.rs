@@ -11,14 +11,14 @@ use super::RequestClass;
 use crate::base::id::NodeId;
 
 /// Maximum number of concurrent uploads. An upload holds a chunk in memory.
-pub const SERVED_MAX: usize = 16;
+pub(crate) const SERVED_MAX: usize = 16;
 /// Maximum number of concurrent uploads per peer.
-pub const SERVED_PER_PEER_MAX: usize = 4;
+pub(crate) const SERVED_PER_PEER_MAX: usize = 4;
 /// Maximum number of queued requests per peer. Exceeds a peer's limit on outstanding requests.
-pub const QUEUED_PER_PEER_MAX: usize = 128;
+pub(crate) const QUEUED_PER_PEER_MAX: usize = 128;
 
 /// A caller-assigned request number.
-pub type UploadTicket = u64;
+pub(crate) type UploadTicket = u64;
 
 #[derive(Debug, Default)]
 struct PeerUploadQueue {
@@ -39,7 +39,7 @@ impl PeerUploadQueue {
 
 /// A fair priority queue of chunk requests.
 #[derive(Debug, Default)]
-pub struct UploadQueue {
+pub(crate) struct UploadQueue {
     peers: BTreeMap<NodeId, PeerUploadQueue>,
     /// The peer served last.
     last: Option<NodeId>,
@@ -48,7 +48,12 @@ pub struct UploadQueue {
 
 impl UploadQueue {
     /// Queues a request. Returns false if the peer's queue is full.
-    pub fn enqueue(&mut self, peer: NodeId, class: RequestClass, ticket: UploadTicket) -> bool {
+    pub(crate) fn enqueue(
+        &mut self,
+        peer: NodeId,
+        class: RequestClass,
+        ticket: UploadTicket,
+    ) -> bool {
         let queue = self.peers.entry(peer).or_default();
         if queue.len() >= QUEUED_PER_PEER_MAX {
             return false;
@@ -58,7 +63,7 @@ impl UploadQueue {
     }
 
     /// Removes a queued request.
-    pub fn withdraw(&mut self, peer: NodeId, ticket: UploadTicket) {
+    pub(crate) fn withdraw(&mut self, peer: NodeId, ticket: UploadTicket) {
         if let Some(queue) = self.peers.get_mut(&peer) {
             for q in queue.waiting.values_mut() {
                 q.retain(|t| *t != ticket);
@@ -68,7 +73,7 @@ impl UploadQueue {
     }
 
     /// Releases the slot of a finished upload.
-    pub fn finish(&mut self, peer: NodeId) {
+    pub(crate) fn finish(&mut self, peer: NodeId) {
         if let Some(queue) = self.peers.get_mut(&peer)
             && queue.served > 0
         {
@@ -80,7 +85,7 @@ impl UploadQueue {
 
     /// Returns whether no request is queued or running.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.peers.is_empty()
     }
 
@@ -92,7 +97,7 @@ impl UploadQueue {
     }
 
     /// Starts the next request, if a slot is free.
-    pub fn start_next(&mut self) -> Option<UploadTicket> {
+    pub(crate) fn start_next(&mut self) -> Option<UploadTicket> {
         if self.served >= SERVED_MAX {
             return None;
         }
