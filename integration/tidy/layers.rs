@@ -62,6 +62,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("volume", &["base", "storage", "model"]),
     layer("fs", &["base", "storage", "model", "volume"]),
     layer("services::blocking", ANY_EARLIER),
+    layer("services::lifecycle", &["base", "control"]),
     layer("services::members", ANY_EARLIER),
     layer("services::settings", ANY_EARLIER),
     layer("services::roles", ANY_EARLIER),
@@ -81,7 +82,6 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::handover", ANY_EARLIER),
     layer("services::history", ANY_EARLIER),
     layer("services::health", ANY_EARLIER),
-    layer("services::lifecycle", &["base", "control"]),
     layer("services::wiring", ANY_EARLIER),
     layer(
         "interfaces::fuse",

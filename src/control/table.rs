@@ -34,6 +34,8 @@ type CommandExchange<'a> = BoxFuture<'a, io::Result<()>>;
 type ErasedHandler =
     Box<dyn Fn(Value, &mut ControlConnection) -> CommandExchange<'_> + Send + Sync>;
 
+type UploadHandler<S, C, A> = fn(Arc<S>, C, &mut dyn ByteStream) -> BoxFuture<'_, CommandResult<A>>;
+
 /// The commands that a node serves. Adding a name for the second time panics.
 #[derive(Default)]
 pub struct CommandTable(BTreeMap<&'static str, ErasedHandler>);
@@ -82,7 +84,7 @@ impl CommandTable {
     pub fn add_upload<S: Send + Sync + 'static, C: Command<Stream = WithUpload>>(
         &mut self,
         service: &Arc<S>,
-        handler: fn(Arc<S>, C, &mut dyn ByteStream) -> BoxFuture<'_, CommandResult<C::Answer>>,
+        handler: UploadHandler<S, C, C::Answer>,
     ) {
         self.insert(service, move |service, command: C, connection| {
             Box::pin(async move {

@@ -143,7 +143,7 @@ impl Volume {
             used.push(((inode.shown.kind, inode.shown.blob), is_needed));
             match inode.data {
                 InodeContent::Blob { id, chunked, .. } if chunked => {
-                    used.push(((FileKind::Large, id), is_needed))
+                    used.push(((FileKind::Large, id), is_needed));
                 }
                 InodeContent::Blob { id, .. } => used.push(((FileKind::File, id), is_needed)),
                 _ => {}

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use tempfile::NamedTempFile;
 
 use super::error::FilesResult;
-use super::link::{ForwardedGrant, OfferOutcome};
+use super::link::{ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
 use crate::base::access::AccessGrant;
@@ -49,7 +49,7 @@ pub(super) trait FilesBackend: Send + Sync {
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId>;
 
     /// Asks a member, which may be this node, to lead.
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> OfferOutcome;
+    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome;
 
     async fn stat(
         &self,

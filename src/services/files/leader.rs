@@ -16,8 +16,8 @@ use super::Files;
 use super::call::{ClientCredentials, FilesCall, OldLeader, VouchedGrant};
 use super::error::{FilesError, FilesResult};
 use super::link::{
-    ACCEPTED, ForwardHttp, ForwardOperation, ForwardedGrant, ForwardedOperation, LeaderLink,
-    LeaderStream, OfferOutcome,
+    ACCEPTED, ForwardHttp, ForwardOperation, ForwardOutcome, ForwardedGrant, ForwardedOperation,
+    LeaderLink, LeaderStream,
 };
 use super::operation::{FilesSubject, PathContents, ReadTarget};
 use super::upload::ReceivedBody;
@@ -136,9 +136,9 @@ impl Files {
         let mut candidates = self.backend.hosts(&call.volume);
         while let Some(owner) = common_leader(&call.volume, subjects, &candidates)? {
             match self.backend.offer(owner, &grant).await {
-                OfferOutcome::LeadsHere => break,
-                OfferOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
-                OfferOutcome::AcceptedHttp(stream) => {
+                ForwardOutcome::LeadsHere => break,
+                ForwardOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
+                ForwardOutcome::AcceptedHttp(stream) => {
                     let body = body.map(std::mem::take).unwrap_or_default();
                     call.old_leader = Some(OldLeader {
                         timeout: leader_timeout(call.demand, std::slice::from_ref(&body)),
@@ -147,7 +147,7 @@ impl Files {
                     });
                     return Err(FilesError::LeaderTooOld);
                 }
-                OfferOutcome::Declined => candidates.retain(|it| *it != owner),
+                ForwardOutcome::Declined => candidates.retain(|it| *it != owner),
             }
         }
         Ok(None)

@@ -92,7 +92,7 @@ pub(super) enum ForwardedOperation {
 }
 
 /// How a member has answered the offer to lead.
-pub(super) enum OfferOutcome {
+pub(super) enum ForwardOutcome {
     /// The member is this node, and leads.
     LeadsHere,
     Accepted(LeaderLink),
@@ -103,12 +103,16 @@ pub(super) enum OfferOutcome {
 }
 
 /// Offers the lead to another member, in the newest form that the member knows.
-pub(super) async fn offer(peers: &PeerNetwork, to: NodeId, grant: &ForwardedGrant) -> OfferOutcome {
+pub(super) async fn offer(
+    peers: &PeerNetwork,
+    to: NodeId,
+    grant: &ForwardedGrant,
+) -> ForwardOutcome {
     match open(peers, to, &ForwardOperation(grant.clone())).await {
-        Ok(stream) => OfferOutcome::Accepted(LeaderLink(stream)),
+        Ok(stream) => ForwardOutcome::Accepted(LeaderLink(stream)),
         Err(RequestError::Refused) => (open(peers, to, &ForwardHttp(grant.clone())).await)
-            .map_or(OfferOutcome::Declined, OfferOutcome::AcceptedHttp),
-        Err(_) => OfferOutcome::Declined,
+            .map_or(ForwardOutcome::Declined, ForwardOutcome::AcceptedHttp),
+        Err(_) => ForwardOutcome::Declined,
     }
 }
 

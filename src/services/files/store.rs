@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::backend::FilesBackend;
 use super::error::{FilesError, FilesResult};
 use super::hot_files::HotFileCache;
-use super::link::{self, ForwardedGrant, OfferOutcome};
+use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
 use crate::base::access::{AccessGrant, AccessRights};
@@ -190,11 +190,11 @@ impl FilesBackend for Arc<FilesStore> {
         hosts.iter().map(|it| it.node).collect()
     }
 
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> OfferOutcome {
+    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
         match self.members.peers() {
             Some(peers) if member != self.members.id() => link::offer(peers, member, grant).await,
-            _ if self.check_takes_writes().is_ok() => OfferOutcome::LeadsHere,
-            _ => OfferOutcome::Declined,
+            _ if self.check_takes_writes().is_ok() => ForwardOutcome::LeadsHere,
+            _ => ForwardOutcome::Declined,
         }
     }
 

@@ -11,7 +11,7 @@ use futures::TryStreamExt;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::link::{ACCEPTED, ForwardHttp, ForwardedGrant, LeaderLink, OfferOutcome};
+use super::link::{ACCEPTED, ForwardHttp, ForwardOutcome, ForwardedGrant, LeaderLink};
 use super::operation::WrittenEntry;
 use super::*;
 use crate::base::cid::Cid;
@@ -132,19 +132,19 @@ impl FilesBackend for FakeBackend {
         self.hosts.clone()
     }
 
-    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> OfferOutcome {
+    async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
         lock(&self.log).push(format!("offer {}", member.0[0]));
         let (mut near, far) = tokio::io::duplex(64 << 10);
         match (member, self.leader.clone()) {
-            (SENDER, _) => OfferOutcome::LeadsHere,
-            _ if self.is_leader_old => OfferOutcome::AcceptedHttp(Box::new(near)),
-            (_, None) => OfferOutcome::Declined,
+            (SENDER, _) => ForwardOutcome::LeadsHere,
+            _ if self.is_leader_old => ForwardOutcome::AcceptedHttp(Box::new(near)),
+            (_, None) => ForwardOutcome::Declined,
             (_, Some(leader)) => {
                 let (grant, link) = (grant.clone(), LeaderLink(Box::new(far)));
                 tokio::spawn(async move { leader.lead(SENDER, grant, link).await });
                 match near.read_u8().await {
-                    Ok(_) => OfferOutcome::Accepted(LeaderLink(Box::new(near))),
-                    Err(_) => OfferOutcome::Declined,
+                    Ok(_) => ForwardOutcome::Accepted(LeaderLink(Box::new(near))),
+                    Err(_) => ForwardOutcome::Declined,
                 }
             }
         }
@@ -685,7 +685,7 @@ async fn an_offer_falls_back_to_the_request_of_release_0_1_0() {
     let current = TestMember::found(current).await;
     let old = current.admit(old).await;
     let to_old = link::offer(&current.peers, old.id(), &grant).await;
-    assert!(matches!(to_old, OfferOutcome::AcceptedHttp(_)));
+    assert!(matches!(to_old, ForwardOutcome::AcceptedHttp(_)));
     let to_current = link::offer(&old.peers, current.id(), &grant).await;
-    assert!(matches!(to_current, OfferOutcome::Accepted(_)));
+    assert!(matches!(to_current, ForwardOutcome::Accepted(_)));
 }

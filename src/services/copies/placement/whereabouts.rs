@@ -64,7 +64,7 @@ fn display_path(path: &VolumePath) -> String {
 /// Returns the large files at or below a path. Blocking.
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAtPath>> {
     v.flush_held().map_err(CommandError::failed)?;
-    let files = ViewPathResolver::new(&v, &v.view()).large_files_below(path.as_bytes());
+    let files = ViewPathResolver::new(v, &v.view()).large_files_below(path.as_bytes());
     let files = files.map_err(CommandError::failed)?;
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
