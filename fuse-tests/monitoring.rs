@@ -124,3 +124,31 @@ fn health_and_metrics_follow_disks_members_and_copies() {
         );
     }
 }
+
+#[needs::fuse]
+#[test]
+fn status_and_metrics_show_the_jobs() {
+    let lab = TestCluster::new();
+    let node = lab.node("n1").start();
+    let has_run = || {
+        let jobs = node.status().jobs;
+        (jobs.iter()).any(|job| job.name == "replication" && job.last_run.is_some())
+    };
+    wait_until(SOON, has_run, || node.cli(&["status", "--jobs"]));
+    let table = node.cli(&["status", "--jobs"]);
+    let (_, metrics) = fetch_route(&node, "/metrics", &[]);
+    for name in [
+        "control",
+        "http",
+        "gossip",
+        "replication",
+        "transfers",
+        "placement",
+        "expiry",
+    ] {
+        let row = format!("\n{name} ");
+        assert!(table.contains(&row), "{name} is not in {table}");
+        let line = format!("cellfs_job_panics_total{{name=\"{name}\"}} 0\n");
+        assert!(metrics.contains(&line), "{line} is not in {metrics}");
+    }
+}

@@ -1,6 +1,6 @@
-//! Everything between nodes: membership and connections ([`peers`]), typed [`request`]s, the two ways to
-//! replicate a collection ([`replicated_set`], [`feed`]), the spreading of commits ([`replicator`]), and
-//! the [`transfer`] of large files.
+//! Everything between nodes: membership and connections (`peers`), typed `request`s, the two ways to
+//! replicate a collection (`replicated_set`, `feed`), the spreading of commits (`replicator`), and
+//! the `transfer` of large files.
 
 pub mod feed;
 pub(crate) mod frame;

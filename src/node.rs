@@ -1,7 +1,7 @@
-//! The daemon, which connects the modules of the crate.
+//! The daemon, which connects the services to the peers, the TCP port, the control socket and mounts.
 //!
-//! Wires volumes to peers, git, HTTP, the control socket and mounts. Owns startup, supervision and
-//! the shutdown order: detach mounts, commit journals, notify peers.
+//! Owns the start, the restart, and the order of the shutdown: detach mounts, commit journals, notify
+//! peers.
 //!
 //! Invariant: a commit is announced only after the commit is durable locally. Threads: a tokio
 //! runtime for sockets and child processes, a thread per volume, and the FUSE workers.

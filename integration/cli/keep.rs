@@ -44,7 +44,7 @@ fn placement_commands_print_text_and_json() {
     assert!(result.err.contains("cellfs pin"), "{}", result.err);
     assert!(
         home.ok(&["scrub"])
-            .contains("cell    4000  2.0      2 chunks, which")
+            .contains("cell    3.7 GiB  2.0      2 chunks, which")
     );
     assert_eq!(home.json(&["scrub", "--json"])["scrub"][0]["damaged"], 2);
     let told = home.ok(&["tags", "--set", "ssd,berlin"]);

@@ -1,10 +1,10 @@
 //! Named, supervised background jobs. Every task that lives as long as the node is a job.
 //!
-//! A job is a loop that sleeps, and wraps each piece of work in [`round`]. After a panic the
+//! A job is a loop that sleeps, and wraps each piece of work in `round`. After a panic the
 //! supervisor logs the message, waits, and starts the job afresh.
 //!
 //! Invariant: a job counts as failing from a panic until it has finished a round again, or has run
-//! for [`RECOVERY_TIME`]. Tasks: one for each job, on the caller's runtime.
+//! for `RECOVERY_TIME`. Tasks: one for each job, on the caller's runtime.
 
 use std::any::Any;
 use std::collections::BTreeMap;

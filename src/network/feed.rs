@@ -1,8 +1,8 @@
 //! A feed: a log that one member writes and the others read, such as the object catalog or the claims
 //! on copies.
 //!
-//! The writer gossips the end of its [`FeedLog`]. A member whose cursor is elsewhere asks for pages until
-//! it has caught up ([`FeedReader`]). A restart or a compaction begins a new *run*, which readers read
+//! The writer gossips the end of its `FeedLog`. A member whose cursor is elsewhere asks for pages until
+//! it has caught up (`FeedReader`). A restart or a compaction begins a new *run*, which readers read
 //! from its beginning.
 //!
 //! Invariants: a reader gets the entries of a run in order and without gaps. A reader that has caught up

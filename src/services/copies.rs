@@ -1,7 +1,7 @@
 //! Keeps copies of large files and objects.
 //!
-//! [`keep`] applies this node's own rules, and [`placement`] the cell's number of copies, by the pure
-//! [`rules`]. A copy goes only on the strength of [`promises`]. [`scrub`] verifies what is stored.
+//! `keep` applies this node's own rules, and `placement` the cell's number of copies, by the pure
+//! `rules`. A copy goes only on the strength of `promises`. `scrub` verifies what is stored.
 
 pub mod commands;
 pub(crate) mod keep;

@@ -1,7 +1,7 @@
 //! Gives everything that this node holds to other members, while the node drains or leaves.
 //!
 //! The job runs on the node that goes, because only that node knows all of its volumes and content.
-//! It repeats a [`pass`] until the node stays again. Commands [`wait`] for a pass that finds nothing
+//! It repeats a `pass` until the node stays again. Commands `wait` for a pass that finds nothing
 //! left.
 //!
 //! Invariant: a node that is going promises nothing, so two nodes cannot rely on each other.

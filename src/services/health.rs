@@ -1,6 +1,6 @@
 //! Judges the node's health, for `cellfs status --check`, `GET /v1/health` and the metrics.
 //!
-//! All of it is computed on request. Peers are asked for the [content](availability) that is not here,
+//! All of it is computed on request. Peers are asked for the content that is not here,
 //! and why they lack commits.
 
 pub mod commands;

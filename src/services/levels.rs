@@ -1,8 +1,8 @@
 //! Consistency levels on a running node: asks members to confirm writes and to name versions.
 //!
-//! [`confirm`] waits until a write is durable on enough nodes, [`versions`] brings newer versions
-//! here before a read, [`sync`] serves the command, and [`answer`] is the side of the asked member.
-//! [`counting`] does the counting.
+//! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
+//! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
+//! `counting` does the counting.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.

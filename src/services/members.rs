@@ -1,6 +1,6 @@
 //! This node's place in the cell: its key, what it may write, and the other members.
 //!
-//! The lowest service. [`reconnect`] applies `--join` on a member, and [`state_keys`] names what
+//! The lowest service. `reconnect` applies `--join` on a member, and `state_keys` names what
 //! members gossip about themselves. Threads: any.
 
 pub mod commands;

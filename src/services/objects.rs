@@ -2,9 +2,9 @@
 //! members.
 //!
 //! Files are looked up by SHA-256 in the large-file index, git objects in the repository. Missing
-//! content is requested from every connected member ([`find`]). A fetched file is stored locally. A
+//! content is requested from every connected member (`find`). A fetched file is stored locally. A
 //! fetched git object is not stored, because the objects it references would be missing. The
-//! [`catalog`] lists the added and the deleted ids.
+//! `catalog` lists the added and the deleted ids.
 //!
 //! Invariants: an id is returned only after the content is durable. Content from a member is
 //! indexed only after being hashed completely. Threads: the runtime, with disk access on blocking

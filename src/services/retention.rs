@@ -1,10 +1,10 @@
 //! Applies the retention policy: deletes expired content when a volume is quiet, or on request.
 //!
-//! A pass has three steps. [`survey`] finds the content that this node has no reason to keep.
-//! [`consent`] asks each connected member whether the member has a reason. The volume then deletes
-//! the rest. [`presence`] keeps track of the members that cannot be asked. [`history`] and
-//! [`purge`] remove commits and small files. [`kept_versions`] serves the placement.
-//! [`clocks`] watches the clocks on which all of this depends.
+//! A pass has three steps. `survey` finds the content that this node has no reason to keep.
+//! `consent` asks each connected member whether the member has a reason. The volume then deletes
+//! the rest. `presence` keeps track of the members that cannot be asked. `history` and
+//! `purge` remove commits and small files.
+//! `clocks` watches the clocks on which all of this depends.
 //!
 //! Invariant: nothing is deleted unless every connected member has answered. Tasks: one for the
 //! passes and one for presence, with disk access on blocking threads. Lock order: a volume's

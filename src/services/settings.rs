@@ -130,7 +130,7 @@ impl SettingsService {
         self.update(key, |_| Ok(value)).await
     }
 
-    /// Like [`Self::set_setting`], with a value that depends on the current value. No other change
+    /// Like [`Self::set`], with a value that depends on the current value. No other change
     /// on this node comes between reading and writing.
     pub(crate) async fn update(
         self: &Arc<Self>,

@@ -1,8 +1,8 @@
-//! Retention of large files, and on-demand fetching of missing content.
+//! Keeps the large files that this node wants, and fetches missing content on demand.
 //!
 //! After a view changes, a background scan finds the new large files and fetches the missing
 //! content of wanted files. [`rules`] defines the wanted files, [`state`] caches the decisions, and
-//! [`eviction`] removes unwanted content.
+//! the placement's eviction removes unwanted content.
 //!
 //! Invariant: a scan starts after every scan request, although requests are coalesced. Tasks: a
 //! single task, running scans on blocking threads.

@@ -1,11 +1,11 @@
-//! Keeps the number of copies: network, disk and clock for [`crate::services::copies::rules`].
+//! Keeps the number of copies: network, disk and clock for `crate::services::copies::rules`.
 //!
-//! [`facts`] builds the layout from the settings. A [`pass`] over all [`contents`] publishes this
-//! node's claims, which [`exchange`] carries to the members, and hands the actions of the
-//! [`planner`] to [`moves`].
-//! [`commands`] and [`report`] serve people.
+//! `facts` builds the layout from the settings. A `pass` over all content publishes this
+//! node's claims, which `exchange` carries to the members, and hands the actions of the
+//! `planner` to `moves`.
+//! `commands` and `report` serve people.
 //!
-//! Invariant: only [`PlacementService::drop_copy`] removes a retained copy. Tasks: one for passes and
+//! Invariant: only `PromiseService::drop_copy` removes a retained copy. Tasks: one for passes and
 //! downloads, one for drops and two for claims. All of them sleep until some content has a number.
 
 pub(crate) mod commands;

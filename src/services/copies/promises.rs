@@ -1,12 +1,12 @@
 //! Promises between nodes to retain large files: network, disk and clock for the state machine in
-//! [`crate::services::copies::promises::machine`].
+//! `machine`.
 //!
 //! Invariants:
-//! - The node promises only a retained file whose chunks were verified within [`VERIFIED_TTL`], and
+//! - The node promises only a retained file whose chunks were verified within `VERIFIED_TTL`, and
 //!   nothing while it drains or leaves.
 //! - The file stays retained from the final check until the promise is durable
-//!   ([`PromiseBook::lock_promises`]).
-//! - [`PromiseService::drop_copy`] marks a file as cached only while enough peers promise to retain the
+//!   (`PromiseBook::lock_promises`).
+//! - `PromiseService::drop_copy` marks a file as cached only while enough peers promise to retain the
 //!   file.
 //!
 //! Tasks: a ticker, and a task per outgoing or incoming request. Disk access runs on blocking

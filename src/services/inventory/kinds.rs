@@ -2,8 +2,7 @@
 //!
 //! [`classify`] gives each piece of large content one [`ContentKind`]. Leaving, draining, forgetting,
 //! health, placement, expiry, purges, `restore` and `sync` all act on the kind's [`ContentRules`].
-//! [`handover`] decides who takes the content of a node that goes, and [`search`] keeps track of
-//! who has the content that a node lacks. `src/services/inventory.rs` gathers the evidence.
+//! `src/services/retention/survey.rs` gathers the evidence.
 //!
 //! Invariant: no `match` here has a catch-all arm, and [`classify`] names every field of
 //! [`ContentEvidence`]. A new source of content or a new reason to keep content therefore does not

@@ -37,7 +37,7 @@
 //!
 //! An attempt's peers may include the local node, which refuses because of the active attempt. A
 //! single task owns the state machine, supplies monotonic time in milliseconds, and sends
-//! [`CopyInput::Tick`] about every second. [`wire`] defines the messages.
+//! [`CopyInput::Tick`] about every second. `wire` defines the messages.
 
 #[cfg(test)]
 mod tests;
