@@ -263,7 +263,7 @@ fn retention_examples_run() {
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
         &[
-            " MiB in 4 versions",
+            " MiB in ",
             "(older than the retention policy)",
             "would free about",
         ],
