@@ -34,7 +34,7 @@ pub const COPIES_MAX: u32 = 16;
 /// Longest name of a node, in bytes.
 pub const NODE_NAME_BYTES_MAX: usize = 256;
 /// How long a new node waits for a member to answer, unless `join-timeout` is set.
-pub const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -263,24 +263,18 @@ impl ConfigError {
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
-            Self::UnknownKey {
-                nearest: Some(n), ..
-            } => Some(format!("did you mean `{n}`?")),
-            Self::UnknownKey { nearest: None, .. } => {
-                Some(format!("the keys are: {}", KEYS.join(", ")))
-            }
+            Self::UnknownKey { nearest, .. } => Some(match nearest {
+                Some(key) => format!("did you mean `{key}`?"),
+                None => format!("the keys are: {}", KEYS.join(", ")),
+            }),
             Self::OpenSecret { path } => Some(format!("chmod 600 {}", path.display())),
             Self::HalfTls(..) => Some("give both: --tls-cert FILE --tls-key FILE (PEM)".to_owned()),
-            Self::Value {
-                key: "--listen", ..
-            } => Some(format!("for example: --listen 0.0.0.0:{PORT}")),
-            Self::Value {
-                key: "--cache-size",
-                ..
-            } => Some("for example: --cache-size 20G".to_owned()),
-            Self::Value { key: "-o", .. } => {
-                Some("for example: -o ro,noexec,noatime (cellfs mount --help)".to_owned())
-            }
+            Self::Value { key, .. } => match *key {
+                "--listen" => Some(format!("for example: --listen 0.0.0.0:{PORT}")),
+                "--cache-size" => Some("for example: --cache-size 20G".to_owned()),
+                "-o" => Some("for example: -o ro,noexec,noatime (cellfs mount --help)".to_owned()),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -421,13 +415,10 @@ fn before_accept(command: Option<String>) -> Result<Option<String>, ConfigError>
 }
 
 fn copies(configured: Option<u32>) -> Result<u32, ConfigError> {
+    let why = || format!("from 1 to {COPIES_MAX} other nodes");
     match configured.unwrap_or(COPIES) {
         n @ 1..=COPIES_MAX => Ok(n),
-        n => Err(bad_value(
-            "--copies",
-            n,
-            format!("from 1 to {COPIES_MAX} other nodes"),
-        )),
+        n => Err(bad_value("--copies", n, why())),
     }
 }
 

@@ -38,12 +38,16 @@ impl FromStr for NodeId {
     type Err = InvalidId;
 
     fn from_str(s: &str) -> Result<Self, InvalidId> {
-        let bytes = data_encoding::HEXLOWER
-            .decode(s.to_ascii_lowercase().as_bytes())
-            .map_err(|_| InvalidId("a node id", s.to_owned()))?;
-        let key = <[u8; 32]>::try_from(bytes).map_err(|_| InvalidId("a node id", s.to_owned()))?;
-        Ok(Self(key))
+        let key = parse_hash(&s.to_ascii_lowercase());
+        key.map(Self)
+            .ok_or_else(|| InvalidId("a node id", s.to_owned()))
     }
+}
+
+/// Parses 64 lowercase hexadecimal digits.
+pub(crate) fn parse_hash(text: &str) -> Option<[u8; 32]> {
+    let bytes = data_encoding::HEXLOWER.decode(text.as_bytes());
+    bytes.ok()?.try_into().ok()
 }
 
 /// An id failed to parse. Holds the expected kind of id and the rejected text.
@@ -133,13 +137,11 @@ impl TryFrom<String> for VolumeName {
             && !s.starts_with(['.', '-'])
             && !s.contains("..")
             && ![".git", ".lock", "."].iter().any(|e| s.ends_with(e));
+        let expected = "a volume name (letters, digits, '.', '_', '-'; at most 100)";
         if ok {
             Ok(Self(s))
         } else {
-            Err(InvalidId(
-                "a volume name (letters, digits, '.', '_', '-'; at most 100)",
-                s,
-            ))
+            Err(InvalidId(expected, s))
         }
     }
 }

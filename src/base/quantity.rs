@@ -33,14 +33,12 @@ impl TypedQuantity {
         let divisor = 10_u128.checked_pow(places).ok_or(too_long)?;
         let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);
         let unit = unit.to_lowercase();
-        Ok((
-            Self {
-                digits,
-                divisor,
-                unit,
-            },
-            rest,
-        ))
+        let quantity = Self {
+            digits,
+            divisor,
+            unit,
+        };
+        Ok((quantity, rest))
     }
 
     /// Multiplies the number by `factor` and rounds down.

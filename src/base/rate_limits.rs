@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::size;
 
 /// The lowest limit. Below it, messages would wait longer than their timeouts.
-pub const RATE_MIN: u64 = 8 << 10;
+const RATE_MIN: u64 = 8 << 10;
 
 /// The most bytes a second to and from all other nodes together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::durable;
+use super::io_error::ignore_not_found;
+use super::{crc, durable};
 
 const MAGIC_BYTES: usize = 8;
 /// Bytes that follow each record.
@@ -36,19 +37,14 @@ impl<const N: usize> RecordFile<N> {
         magic: [u8; MAGIC_BYTES],
         mut load: impl FnMut(&[u8; N]) -> Option<()>,
     ) -> io::Result<Self> {
-        let bytes = match std::fs::read(&path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            result => result?,
-        };
+        let bytes = ignore_not_found(std::fs::read(&path))?;
         if !bytes.is_empty() && !bytes.starts_with(&magic) {
             let why = format!("{} is damaged or from another version", path.display());
             return Err(io::Error::other(why));
         }
         let body = bytes.get(MAGIC_BYTES..).unwrap_or_default();
-        let valid = body.chunks(N + CHECKSUM_BYTES).map_while(|frame| {
-            let (record, checksum) = frame.split_first_chunk::<N>()?;
-            (checksum == crc32fast::hash(record).to_le_bytes()).then(|| load(record))?
-        });
+        let frames = body.chunks(N + CHECKSUM_BYTES);
+        let valid = frames.map_while(|frame| load(crc::verify_record(frame)?.try_into().ok()?));
         let records = valid.count();
         let ignored = body.len() - records * (N + CHECKSUM_BYTES);
         if ignored > 0 {
@@ -121,8 +117,7 @@ impl<const N: usize> RecordFile<N> {
 fn encode<const N: usize>(prefix: &[u8], records: &[[u8; N]]) -> Vec<u8> {
     let mut bytes = prefix.to_vec();
     for record in records {
-        bytes.extend_from_slice(record);
-        bytes.extend_from_slice(&crc32fast::hash(record).to_le_bytes());
+        crc::append_record(&mut bytes, &[record]);
     }
     bytes
 }

@@ -10,7 +10,7 @@ use std::{fs, io};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::durable;
+use super::{crc, durable};
 
 /// Returns the postcard of the value in a file of an earlier format, or `None` for other bytes.
 type Migration = fn(&[u8]) -> Option<Vec<u8>>;
@@ -95,10 +95,7 @@ impl StateFormat {
     /// Returns the bytes without their checksum, if the checksum is right.
     fn verify<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         match self.checksum {
-            StateChecksum::Crc32 => {
-                let (body, sum) = bytes.split_last_chunk()?;
-                (crc32fast::hash(body).to_le_bytes() == *sum).then_some(body)
-            }
+            StateChecksum::Crc32 => crc::verify_record(bytes),
             StateChecksum::Blake3 => {
                 let (sum, body) = bytes.split_first_chunk()?;
                 (blake3::hash(body).as_bytes() == sum).then_some(body)

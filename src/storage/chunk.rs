@@ -21,7 +21,7 @@ pub mod store;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::id::InvalidId;
+use crate::base::id::{InvalidId, parse_hash};
 
 /// Minimum chunk size, except for the last chunk of a file.
 pub const CHUNK_BYTES_MIN: u32 = 64 << 10;
@@ -55,9 +55,8 @@ macro_rules! hash_name {
             type Err = InvalidId;
 
             fn from_str(s: &str) -> Result<Self, InvalidId> {
-                let bytes = data_encoding::HEXLOWER.decode(s.as_bytes());
-                let bytes = bytes.ok().and_then(|b| <[u8; 32]>::try_from(b).ok());
-                bytes.map(Self).ok_or_else(|| InvalidId($what, s.to_owned()))
+                let hash = parse_hash(s).map(Self);
+                hash.ok_or_else(|| InvalidId($what, s.to_owned()))
             }
         }
     };
@@ -89,6 +88,34 @@ pub struct ChunkRef {
     pub id: ChunkId,
     /// Length in bytes. Never 0.
     pub len: u32,
+}
+
+impl ChunkRef {
+    /// Size of an encoded reference: the id, then the length in little-endian order.
+    const BYTES: usize = 36;
+
+    fn encode(&self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..32].copy_from_slice(&self.id.0);
+        bytes[32..].copy_from_slice(&self.len.to_le_bytes());
+        bytes
+    }
+
+    /// Splits a reference off the front of `bytes`, without checking the length.
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let (id, len) = (ChunkId(*take(bytes)?), take_u32(bytes)?);
+        Some(Self { id, len })
+    }
+}
+
+/// Splits `N` bytes off the front of `bytes`.
+fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8; N]> {
+    bytes.split_off(..N)?.first_chunk()
+}
+
+/// Splits a little-endian number off the front of `bytes`.
+fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
+    take(bytes).copied().map(u32::from_le_bytes)
 }
 
 /// The result of chunking and hashing a file.

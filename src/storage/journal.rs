@@ -18,4 +18,4 @@ mod segment;
 mod tests;
 
 pub use entry::{HeadRecord, JournalEntry, JournalPatch};
-pub use log::{Journal, JournalDamage, JournalError, RecoveredJournal};
+pub use log::{Journal, JournalError, RecoveredJournal};

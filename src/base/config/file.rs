@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::{ConfigError, ConfigLayer, OneOrMany};
+use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
@@ -118,12 +118,8 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
 /// Returns whether the settings include a token or a ticket.
 fn holds_secret(source: &ConfigLayer) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
-    let ticket = match &source.join {
-        None => false,
-        Some(OneOrMany::One(j)) => is_ticket(j),
-        Some(OneOrMany::Many(all)) => all.iter().any(|j| is_ticket(j)),
-    };
-    source.token.is_some() || ticket
+    let join = source.join.clone().map(Vec::from).unwrap_or_default();
+    source.token.is_some() || join.iter().any(|it| is_ticket(it))
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
 
 /// FastCDC parameters. Only tests deviate from the standard sizes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CdcChunker {
+struct CdcChunker {
     min: usize,
     target: usize,
     max: usize,
@@ -45,7 +45,7 @@ pub(crate) struct CdcChunker {
 }
 
 impl CdcChunker {
-    pub(crate) fn new(min: u32, target: u32, max: u32) -> Self {
+    fn new(min: u32, target: u32, max: u32) -> Self {
         let (mask_strict, mask_loose) = select_masks(target as usize, Normalization::Level1);
         Self {
             min: min as usize,
@@ -57,7 +57,7 @@ impl CdcChunker {
     }
 
     /// Returns the chunker defined by the storage format.
-    pub(crate) fn standard() -> Self {
+    fn standard() -> Self {
         Self::new(CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, CHUNK_BYTES_MAX)
     }
 
@@ -87,20 +87,23 @@ impl CdcChunker {
         (named, rest)
     }
 
-    /// Splits off every chunk unaffected by later data and returns the remainder, shorter than
-    /// `max`. With `last`, the file ends here and the remainder is empty.
+    /// Splits off every chunk unaffected by later data, and passes it to `out` and `on_chunk`.
+    /// Returns the remainder, shorter than `max`. With `last`, the file ends here and the remainder
+    /// is empty.
     fn split_chunks<'a>(
         &self,
         mut bytes: &'a [u8],
         last: bool,
         out: &mut Vec<ChunkRef>,
-    ) -> &'a [u8] {
+        on_chunk: &mut ChunkCallback<'_>,
+    ) -> io::Result<&'a [u8]> {
         while !bytes.is_empty() && (last || bytes.len() >= self.max) {
             let (chunk, rest) = self.split_first(bytes);
+            on_chunk(&chunk, &bytes[..chunk.len as usize])?;
             out.push(chunk);
             bytes = rest;
         }
-        bytes
+        Ok(bytes)
     }
 
     fn zero_chunk(&self) -> ChunkRef {
@@ -113,51 +116,43 @@ impl CdcChunker {
 struct ExtentScanner<'a> {
     file: &'a File,
     len: u64,
-    is_hole: bool,
-    end: u64,
+    current: FileExtent,
 }
 
-/// A range of data or a hole.
+/// A stretch of data or a hole, with the offset of its end.
+#[derive(Clone, Copy)]
 enum FileExtent {
-    Bytes(Range<u64>),
-    Zeros(Range<u64>),
+    Bytes(u64),
+    Zeros(u64),
 }
 
 impl<'a> ExtentScanner<'a> {
     fn new(file: &'a File, len: u64) -> Self {
-        Self {
-            file,
-            len,
-            is_hole: false,
-            end: 0,
-        }
+        let current = FileExtent::Bytes(0);
+        Self { file, len, current }
     }
 
     /// Returns the extent starting at `at`. Offsets must be below the file length and must not
     /// decrease between calls. Without hole support, the whole file is data.
     fn extent_at(&mut self, at: u64) -> io::Result<FileExtent> {
-        if at >= self.end {
-            (self.is_hole, self.end) = self.seek_extent(at)?;
+        let (FileExtent::Bytes(end) | FileExtent::Zeros(end)) = self.current;
+        if at >= end {
+            self.current = self.seek_extent(at)?;
         }
-        let r = at..self.end;
-        Ok(if self.is_hole {
-            FileExtent::Zeros(r)
-        } else {
-            FileExtent::Bytes(r)
-        })
+        Ok(self.current)
     }
 
-    fn seek_extent(&self, at: u64) -> io::Result<(bool, u64)> {
+    fn seek_extent(&self, at: u64) -> io::Result<FileExtent> {
         let len = self.len;
         match rustix::fs::seek(self.file, SeekFrom::Data(at)) {
-            Ok(data) if data > at => Ok((true, data.min(len))),
+            Ok(data) if data > at => Ok(FileExtent::Zeros(data.min(len))),
             Ok(_) => {
                 let hole = rustix::fs::seek(self.file, SeekFrom::Hole(at));
-                Ok((false, hole.unwrap_or(len).clamp(at + 1, len)))
+                Ok(FileExtent::Bytes(hole.unwrap_or(len).clamp(at + 1, len)))
             }
-            Err(Errno::NXIO) if self.file.metadata()?.len() >= len => Ok((true, len)),
+            Err(Errno::NXIO) if self.file.metadata()?.len() >= len => Ok(FileExtent::Zeros(len)),
             Err(Errno::NXIO) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok((false, len)),
+            Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(FileExtent::Bytes(len)),
             Err(e) => Err(e.into()),
         }
     }
@@ -166,10 +161,8 @@ impl<'a> ExtentScanner<'a> {
 fn checked_len(file: &File) -> io::Result<u64> {
     let len = file.metadata()?.len();
     if len > FILE_BYTES_MAX {
-        return Err(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!("the file has {len} bytes; the limit is {FILE_BYTES_MAX}"),
-        ));
+        let why = format!("the file has {len} bytes; the limit is {FILE_BYTES_MAX}");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(len)
 }
@@ -258,7 +251,7 @@ pub fn chunk_file_into(file: &File, on_chunk: &mut ChunkCallback<'_>) -> io::Res
 /// Receives a chunk and the chunk's bytes.
 pub type ChunkCallback<'a> = dyn FnMut(&ChunkRef, &[u8]) -> io::Result<()> + 'a;
 
-pub(crate) fn chunk_file_with(
+fn chunk_file_with(
     chunker: &CdcChunker,
     file: &File,
     on_chunk: &mut ChunkCallback<'_>,
@@ -305,61 +298,35 @@ fn read_chunks(
     let mut extents = ExtentScanner::new(file, len);
     while at < len {
         match extents.extent_at(at)? {
-            FileExtent::Zeros(r) => {
-                at = r.end;
-                to_hasher(HasherInput::Zeros(rest[hashed..].to_vec(), r.end - r.start))?;
-                cut_zeros(
-                    chunker,
-                    r.end - r.start,
-                    at == len,
-                    &mut rest,
-                    &mut out,
-                    on_chunk,
-                )?;
+            FileExtent::Zeros(end) => {
+                let zeros = end - std::mem::replace(&mut at, end);
+                to_hasher(HasherInput::Zeros(rest[hashed..].to_vec(), zeros))?;
+                cut_zeros(chunker, zeros, at == len, &mut rest, &mut out, on_chunk)?;
                 hashed = rest.len();
             }
-            FileExtent::Bytes(r) => {
+            FileExtent::Bytes(end) => {
                 let mut block = blocks.next()?;
                 let (before, fresh) = block.split_at_mut(rest.len());
                 before.copy_from_slice(&rest);
-                let want = usize::try_from(r.end - at).map_or(BLOCK_BYTES, |n| n.min(BLOCK_BYTES));
+                let want = usize::try_from(end - at).map_or(BLOCK_BYTES, |n| n.min(BLOCK_BYTES));
                 file.read_exact_at(&mut fresh[..want], at)?;
                 at += want as u64;
-                let end = rest.len() + want;
-                let known = out.len();
-                let left = chunker.split_chunks(&block[..end], at == len, &mut out);
-                emit_chunks(&block[..end], &out[known..], on_chunk)?;
+                let filled = rest.len() + want;
+                let left = chunker.split_chunks(&block[..filled], at == len, &mut out, on_chunk)?;
                 rest.clear();
                 rest.extend_from_slice(left);
                 for chunk in &out[in_prefix..] {
                     prefix.update(&chunk.id.0);
                 }
                 in_prefix = out.len();
-                let last_cut = end - rest.len();
-                to_hasher(HasherInput::Bytes(
-                    block,
-                    hashed..last_cut,
-                    prefix.finalize(),
-                ))?;
+                let last_cut = filled - rest.len();
+                let key = prefix.finalize();
+                to_hasher(HasherInput::Bytes(block, hashed..last_cut, key))?;
                 hashed = hashed.saturating_sub(last_cut);
             }
         }
     }
     Ok(out)
-}
-
-/// Passes consecutive chunks from the start of `bytes` to the callback.
-fn emit_chunks(
-    mut bytes: &[u8],
-    chunks: &[ChunkRef],
-    on_chunk: &mut ChunkCallback<'_>,
-) -> io::Result<()> {
-    for p in chunks {
-        let (chunk, rest) = bytes.split_at(p.len as usize);
-        on_chunk(p, chunk)?;
-        bytes = rest;
-    }
-    Ok(())
 }
 
 /// Chunks the remainder `rest` followed by a hole of `zeros` bytes.
@@ -385,9 +352,8 @@ fn cut_zeros(
         let n = usize::try_from(n).unwrap_or(0);
         of_zeros += n;
         rest.resize(rest.len() + n, 0);
-        let known = out.len();
-        let left = chunker.split_chunks(rest, last && zeros == 0, out).len();
-        emit_chunks(rest, &out[known..], on_chunk)?;
+        let is_end = last && zeros == 0;
+        let left = chunker.split_chunks(rest, is_end, out, on_chunk)?.len();
         rest.drain(..rest.len() - left);
         if left <= of_zeros && zeros > 0 {
             // The boundary lies inside the hole. Count the remainder as part of the hole to reach
@@ -412,12 +378,12 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
     let mut extents = ExtentScanner::new(file, len);
     while at < len {
         match extents.extent_at(at)? {
-            FileExtent::Zeros(r) => {
-                hash_zeros(&mut hash, r.end - at);
-                at = r.end;
+            FileExtent::Zeros(end) => {
+                hash_zeros(&mut hash, end - at);
+                at = end;
             }
-            FileExtent::Bytes(r) => {
-                let n = usize::try_from(r.end - at).map_or(1 << 20, |n| n.min(1 << 20));
+            FileExtent::Bytes(end) => {
+                let n = usize::try_from(end - at).map_or(1 << 20, |n| n.min(1 << 20));
                 buf.resize(n, 0);
                 file.read_exact_at(&mut buf, at)?;
                 hash.update(&buf);
@@ -429,8 +395,8 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
 }
 
 /// Sorts ranges and merges overlapping or adjacent ranges.
-fn merge_ranges(changed: &[Range<u64>]) -> Vec<Range<u64>> {
-    let mut sorted: Vec<_> = changed.iter().filter(|r| !r.is_empty()).cloned().collect();
+fn merge_ranges(changed: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut sorted: Vec<_> = changed.filter(|r| !r.is_empty()).collect();
     sorted.sort_unstable_by_key(|r| r.start);
     let mut out: Vec<Range<u64>> = Vec::with_capacity(sorted.len());
     for r in sorted {
@@ -461,9 +427,8 @@ impl FileWindow<'_> {
         let to_end = usize::try_from(self.len - at).unwrap_or(usize::MAX);
         if have < want.min(to_end) {
             self.bytes.resize(to_end.min(2 * want), 0);
-            if let Some(fresh) = self.bytes.get_mut(have..) {
-                self.file.read_exact_at(fresh, at + have as u64)?;
-            }
+            let fresh = &mut self.bytes[have..];
+            self.file.read_exact_at(fresh, at + have as u64)?;
         }
         Ok(&self.bytes)
     }
@@ -492,9 +457,8 @@ fn rechunk_file_with(
 ) -> io::Result<Vec<ChunkRef>> {
     let len = checked_len(file)?;
     let was: u64 = old.iter().map(|p| u64::from(p.len)).sum();
-    let mut changed = changed.to_vec();
-    changed.push(was.min(len)..was.max(len));
-    let changed = merge_ranges(&changed);
+    let resized = was.min(len)..was.max(len);
+    let changed = merge_ranges(changed.iter().cloned().chain([resized]));
     // A boundary depends on up to two bytes after the boundary.
     let same = |from: u64, end: u64| {
         let first = changed.partition_point(|r| r.end <= from);
@@ -509,20 +473,16 @@ fn rechunk_file_with(
     let mut zeros = None;
     let mut extents = ExtentScanner::new(file, len);
     let mut out = Vec::with_capacity(old.len());
-    let (mut at, mut olds, mut old_at) = (0, old.iter(), 0);
-    let mut next = olds.next();
+    let (mut at, mut olds, mut old_at) = (0, old.iter().peekable(), 0);
     while at < len {
-        while let Some(p) = next
-            && old_at < at
-        {
-            old_at += u64::from(p.len);
-            next = olds.next();
+        while let Some(passed) = olds.next_if(|_| old_at < at) {
+            old_at += u64::from(passed.len);
         }
-        let kept = next.filter(|_| old_at == at).copied();
+        let kept = olds.peek().filter(|_| old_at == at).map(|chunk| **chunk);
         let chunk = match kept {
             Some(p) if at + u64::from(p.len) <= len && same(at, at + u64::from(p.len)) => p,
             _ => match extents.extent_at(at)? {
-                FileExtent::Zeros(r) if r.end - at >= chunker.max as u64 => {
+                FileExtent::Zeros(end) if end - at >= chunker.max as u64 => {
                     *zeros.get_or_insert_with(|| chunker.zero_chunk())
                 }
                 _ => chunker.split_first(window.read_from(at, chunker.max)?).0,

@@ -20,10 +20,10 @@ mod walk;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-pub use walk::{ManifestCursor, ManifestDiff, PositionedChunk, chunk_at, diff, iter_chunks, read};
+pub use walk::{ManifestCursor, PositionedChunk, chunk_at, diff, iter_chunks, read};
 
 use super::{
-    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256,
+    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take,
 };
 use crate::base::format;
 use crate::base::id::Oid;
@@ -39,8 +39,6 @@ const TOP_ENTRIES_MAX: usize = 128;
 /// Maximum number of levels above the leaves. Sufficient for any content up to [`FILE_BYTES_MAX`].
 pub const LEVELS_MAX: u8 = 6;
 
-/// Size of a leaf entry: chunk id and length.
-const LEAF_ENTRY_BYTES: usize = 36;
 /// Size of an encoded head.
 pub const HEAD_BYTES: usize = 62;
 /// Length of a tree entry name. The name encodes the entry index and the byte and chunk totals of
@@ -142,13 +140,6 @@ enum ManifestNodePosition {
 pub type ManifestNodeLoader<'a, E> =
     dyn FnMut(&Oid, ManifestNodeKind) -> Result<Arc<Vec<u8>>, E> + 'a;
 
-/// Splits `N` bytes off the front of `bytes`.
-fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8; N]> {
-    let (head, rest) = bytes.split_first_chunk::<N>()?;
-    *bytes = rest;
-    Some(head)
-}
-
 /// Returns whether a node may end after an entry with the given hash.
 fn is_boundary(name: &[u8]) -> bool {
     let two = name.first_chunk().copied().unwrap_or_default();
@@ -160,24 +151,20 @@ fn mode(level: u8) -> &'static [u8] {
     if level == 1 { b"100644 " } else { b"40000 " }
 }
 
-/// Parses `N` hex digits. Accepts only lowercase to keep names canonical.
-fn parse_hex<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
-    take::<N>(bytes)?.iter().try_fold(0, |n: u64, digit| {
-        let digit = match digit {
-            b'0'..=b'9' => digit - b'0',
-            b'a'..=b'f' => digit - b'a' + 10,
-            _ => return None,
-        };
-        Some((n << 4) | u64::from(digit))
+/// Parses `N` hex digits and the byte `end`. Accepts only lowercase to keep names canonical.
+fn parse_hex<const N: usize>(bytes: &mut &[u8], end: u8) -> Option<u64> {
+    let digits = take::<N>(bytes)?;
+    take(bytes).filter(|next| **next == [end])?;
+    digits.iter().try_fold(0, |n: u64, digit| {
+        let value = char::from(*digit).to_digit(16)?;
+        (!digit.is_ascii_uppercase()).then_some((n << 4) | u64::from(value))
     })
 }
 
-fn parse_name(mut name: &[u8]) -> Option<(u64, u64, u64)> {
-    let index = parse_hex::<4>(&mut name)?;
-    let _dash = take::<1>(&mut name).filter(|c| **c == *b"-")?;
-    let bytes = parse_hex::<12>(&mut name)?;
-    let _dash = take::<1>(&mut name).filter(|c| **c == *b"-")?;
-    Some((index, bytes, parse_hex::<8>(&mut name)?))
+/// Parses the name of a tree entry into the index, the byte total and the chunk total.
+fn parse_name(name: &mut &[u8]) -> Option<(u64, u64, u64)> {
+    let (index, bytes) = (parse_hex::<4>(name, b'-')?, parse_hex::<12>(name, b'-')?);
+    Some((index, bytes, parse_hex::<8>(name, 0)?))
 }
 
 impl ManifestEntries {
@@ -210,10 +197,7 @@ impl ManifestEntries {
         match self {
             Self::Chunks(chunks) => {
                 out.push(format::MANIFESTS);
-                for p in chunks {
-                    out.extend_from_slice(&p.id.0);
-                    out.extend_from_slice(&p.len.to_le_bytes());
-                }
+                chunks.iter().for_each(|chunk| out.extend(chunk.encode()));
             }
             Self::Children(children) => {
                 for (n, c) in children.iter().enumerate() {
@@ -232,18 +216,16 @@ impl ManifestEntries {
         bytes: &[u8],
         position: ManifestNodePosition,
     ) -> Result<Self, InvalidManifest> {
-        let entries = if level == 0 {
-            Self::decode_leaf(bytes, position)?
-        } else {
-            Self::decode_tree(level, bytes, position)?
+        let entries = match level {
+            0 => Self::decode_leaf(bytes, position)?,
+            _ => Self::decode_tree(level, bytes, position)?,
         };
         let count = entries.len();
-        let most = if position == ManifestNodePosition::Top {
-            TOP_ENTRIES_MAX
-        } else {
-            ENTRIES_MAX
+        let allowed = match position {
+            ManifestNodePosition::Top => 0..=TOP_ENTRIES_MAX,
+            _ => 1..=ENTRIES_MAX,
         };
-        if count > most || (count == 0 && position != ManifestNodePosition::Top) {
+        if !allowed.contains(&count) {
             return Err(InvalidManifest::Size(bytes.len()));
         }
         // Accept only the boundaries chosen by `write`, so a node has a single valid encoding.
@@ -266,14 +248,13 @@ impl ManifestEntries {
         if *version != format::MANIFESTS {
             return Err(InvalidManifest::Version(*version));
         }
-        let count = body.len() / LEAF_ENTRY_BYTES;
-        if !body.len().is_multiple_of(LEAF_ENTRY_BYTES) || count > ENTRIES_MAX {
+        let count = body.len() / ChunkRef::BYTES;
+        if !body.len().is_multiple_of(ChunkRef::BYTES) || count > ENTRIES_MAX {
             return Err(size);
         }
         let mut out = Vec::with_capacity(count);
-        for (n, mut entry) in body.chunks_exact(LEAF_ENTRY_BYTES).enumerate() {
-            let id = ChunkId(*take(&mut entry).ok_or(size)?);
-            let len = u32::from_le_bytes(*take(&mut entry).ok_or(size)?);
+        for (n, mut entry) in body.chunks_exact(ChunkRef::BYTES).enumerate() {
+            let ChunkRef { id, len } = ChunkRef::decode(&mut entry).ok_or(size)?;
             let is_last = position != ManifestNodePosition::Inner && n + 1 == count;
             let least = if is_last { 1 } else { CHUNK_BYTES_MIN };
             if !(least..=CHUNK_BYTES_MAX).contains(&len) {
@@ -300,15 +281,12 @@ impl ManifestEntries {
         }
         let mut out = Vec::with_capacity(count);
         for (n, entry) in bytes.chunks_exact(size).enumerate() {
-            let mut rest = entry
-                .strip_prefix(mode)
-                .ok_or(InvalidManifest::Level(level))?;
+            let rest = entry.strip_prefix(mode);
+            let mut rest = rest.ok_or(InvalidManifest::Level(level))?;
             let bad = InvalidManifest::Name(n);
-            let (index, bytes, chunks) = parse_name(rest).ok_or(bad)?;
-            rest = rest.get(NAME_BYTES..).unwrap_or_default();
-            let nul = take::<1>(&mut rest).ok_or(bad)?;
+            let (index, bytes, chunks) = parse_name(&mut rest).ok_or(bad)?;
             let id = Oid::from(*take::<20>(&mut rest).ok_or(bad)?);
-            if index != n as u64 || *nul != [0] {
+            if index != n as u64 {
                 return Err(bad);
             }
             // Only the last chunk of the file may be shorter than the minimum.
@@ -394,21 +372,15 @@ pub fn write<E>(
 ) -> Result<(Oid, Oid), E> {
     let mut children = Vec::new();
     for chunks in split_into_nodes(&file.chunks, |p| is_boundary(&p.id.0)) {
-        children.push(write_node(
-            0,
-            ManifestEntries::Chunks(chunks.to_vec()),
-            put,
-        )?);
+        let entries = ManifestEntries::Chunks(chunks.to_vec());
+        children.push(write_node(0, entries, put)?);
     }
     let mut level = 1;
     while children.len() > TOP_ENTRIES_MAX {
         let mut above = Vec::new();
         for below in split_into_nodes(&children, |c| is_boundary(c.id.as_slice())) {
-            above.push(write_node(
-                level,
-                ManifestEntries::Children(below.to_vec()),
-                put,
-            )?);
+            let entries = ManifestEntries::Children(below.to_vec());
+            above.push(write_node(level, entries, put)?);
         }
         children = above;
         level += 1;
@@ -446,10 +418,8 @@ fn head_and_top_ids(file: &ChunkedFile) -> (Oid, Oid) {
         let id = gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, &bytes);
         Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
     };
-    match write(file, &mut put) {
-        Ok(ids) => ids,
-        Err(never) => match never {},
-    }
+    let Ok(ids) = write(file, &mut put);
+    ids
 }
 
 fn write_node<E>(
@@ -467,10 +437,9 @@ fn write_node<E>(
 }
 
 fn kind(level: u8) -> ManifestNodeKind {
-    if level == 0 {
-        ManifestNodeKind::Blob
-    } else {
-        ManifestNodeKind::Tree
+    match level {
+        0 => ManifestNodeKind::Blob,
+        _ => ManifestNodeKind::Tree,
     }
 }
 

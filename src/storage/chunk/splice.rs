@@ -18,13 +18,13 @@
 //! requested length; the caller verifies the hash. Memory: the base (up to [`BASE_BYTES_MAX`]), an
 //! index an eighth the size of the base, and 1.5 times the chunk. Starts no threads.
 
+use super::take_u32;
+
 /// Maximum total size of the base.
 pub const BASE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of chunks in the base.
 pub const BASE_CHUNKS_MAX: usize = 4;
 
-/// Size of a step header: three `u32` values.
-const STEP_BYTES: usize = 12;
 /// Size and alignment of the indexed base blocks.
 const BLOCK: usize = 128;
 /// Minimum match length when continuing at the offset of the previous match.
@@ -118,13 +118,9 @@ pub fn common_suffix_len(a: &[u8], b: &[u8]) -> usize {
     same + rest.take_while(|(a, b)| a == b).count()
 }
 
-fn encode_u32(n: usize) -> [u8; 4] {
-    u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes()
-}
-
 fn write_step(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
     for n in [new.len(), from, count] {
-        out.extend_from_slice(&encode_u32(n));
+        out.extend_from_slice(&u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes());
     }
     out.extend_from_slice(new);
 }
@@ -149,10 +145,7 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
     while at < chunk.len() {
         let rest = chunk.get(at..)?;
         let here = next + (at - encoded);
-        let is_same = |n| match (rest.get(..n), base.get(here..here + n)) {
-            (Some(a), Some(b)) => a == b,
-            _ => false,
-        };
+        let is_same = |n| (rest.get(..n)).is_some_and(|it| base.get(here..here + n) == Some(it));
         let found = if is_same(8) && is_same(CONTINUED_MATCH_MIN) {
             Some(here)
         } else {
@@ -172,12 +165,8 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
         // Extend the match backward and forward.
         let back = common_suffix_len(chunk.get(encoded..at)?, base.get(..from)?);
         let count = common_prefix_len(rest, base.get(from..)?);
-        write_step(
-            &mut out,
-            chunk.get(encoded..at - back)?,
-            from - back,
-            back + count,
-        );
+        let literal = chunk.get(encoded..at - back)?;
+        write_step(&mut out, literal, from - back, back + count);
         at += count;
         (encoded, next, rolled) = (at, from + count, None);
         if out.len() > max_len {
@@ -214,15 +203,9 @@ pub fn apply_and_report(
     let mut out = Vec::with_capacity(len);
     let mut left = splice;
     while out.len() < len {
-        let (head, behind) = left.split_at_checked(STEP_BYTES).ok_or(SHORT)?;
-        let mut numbers = head.as_chunks::<4>().0.iter();
-        let mut number = || {
-            numbers
-                .next()
-                .map_or(0, |n| u32::from_le_bytes(*n) as usize)
-        };
-        let (new, from, count) = (number(), number(), number());
-        let (new, behind) = behind.split_at_checked(new).ok_or(SHORT)?;
+        let mut number = || take_u32(&mut left).map(|n| n as usize).ok_or(SHORT);
+        let (new, from, count) = (number()?, number()?, number()?);
+        let new = left.split_off(..new).ok_or(SHORT)?;
         let end = from.checked_add(count).ok_or(LONG)?;
         let taken = base
             .get(from..end)
@@ -236,7 +219,6 @@ pub fn apply_and_report(
         out.extend_from_slice(new);
         report(out.len(), from..end);
         out.extend_from_slice(taken);
-        left = behind;
     }
     match left {
         [] => Ok(out),
@@ -250,6 +232,9 @@ mod tests {
     use testkit::noise;
 
     use super::*;
+
+    /// Size of a step header: three `u32` values.
+    const STEP_BYTES: usize = 12;
 
     fn len(bytes: &[u8]) -> u32 {
         u32::try_from(bytes.len()).unwrap()

@@ -41,14 +41,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use container::ChunkContainer;
 pub use flush::AdoptOutcome;
-pub use maintenance::{ChunkScrubResult, ContainerEviction, DamagedChunk};
-use pack::{ChunkIndexRecord, ChunkPack, ChunkPackMap};
-pub use read::ContainerInfo;
+pub use maintenance::ContainerEviction;
+use pack::{ChunkIndexRecord, ChunkPack};
 pub use salvage::ChunkSalvager;
 
 use super::{CHUNK_BYTES_MAX, ChunkId, Sha256};
 use crate::base::descriptors::cache_capacity;
 use crate::base::durable;
+use crate::base::io_error::is_disk_full;
 use crate::base::sync::lock;
 
 /// Maximum size of a pack.
@@ -85,9 +85,9 @@ pub enum ChunkError {
 }
 
 fn io_error(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
-    move |e| match e.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ChunkError::Full,
-        _ => ChunkError::Io(what, e),
+    move |e| match is_disk_full(&e) {
+        true => ChunkError::Full,
+        false => ChunkError::Io(what, e),
     }
 }
 
@@ -101,7 +101,7 @@ enum ChunkLocation {
 #[derive(Debug, Default)]
 struct ChunkTable {
     chunks: HashMap<ChunkId, ChunkLocation>,
-    packs: ChunkPackMap,
+    packs: BTreeMap<u32, ChunkPack>,
     /// The pack receiving new chunks.
     active: Option<u32>,
     /// The next unused pack number. Numbers are not reused.
@@ -113,25 +113,37 @@ struct ChunkTable {
 }
 
 impl ChunkTable {
+    /// Returns the slot and the container of a file, even during an eviction.
+    fn container_of(&self, sha256: &Sha256) -> Option<(u32, &ChunkContainer)> {
+        let slot = *self.slots.get(sha256)?;
+        Some((slot, self.containers.get(&slot)?))
+    }
+
+    /// Returns whether reads of a chunk use the copy at `location`.
+    fn is_at(&self, id: &ChunkId, location: ChunkLocation) -> bool {
+        self.chunks.get(id) == Some(&location)
+    }
+
     /// Sets or clears the location of a chunk and updates the packs' live byte counts.
     fn set_location(&mut self, id: ChunkId, to: Option<ChunkLocation>) {
         let from = match to {
             Some(location) => self.chunks.insert(id, location),
             None => self.chunks.remove(&id),
         };
-        for (location, is_new) in [(from, false), (to, true)] {
-            let Some(ChunkLocation::Pack { pack, len, .. }) = location else {
-                continue;
-            };
-            if let Some(p) = self.packs.get_mut(&pack) {
-                let bytes = pack::FRAME_HEADER_BYTES + u64::from(len);
-                p.live = if is_new {
-                    p.live + bytes
-                } else {
-                    p.live - bytes
-                };
-            }
+        if let Some((pack, bytes)) = self.frame_at(from) {
+            pack.live -= bytes;
         }
+        if let Some((pack, bytes)) = self.frame_at(to) {
+            pack.live += bytes;
+        }
+    }
+
+    /// Returns the pack and the size of the frame at a location in a pack.
+    fn frame_at(&mut self, location: Option<ChunkLocation>) -> Option<(&mut ChunkPack, u64)> {
+        let ChunkLocation::Pack { pack, len, .. } = location? else {
+            return None;
+        };
+        Some((self.packs.get_mut(&pack)?, pack::frame_bytes(len)))
     }
 
     /// Removes a packed chunk from the table and queues a tombstone. Copies in containers are
@@ -187,6 +199,26 @@ impl ChunkTable {
             c.set(index, is_present);
             c.pending.push((index, is_present));
         }
+    }
+
+    /// Marks a container chunk as present. Reads use it unless the store has another copy.
+    fn mark_filled(&mut self, slot: u32, index: u32, id: ChunkId) {
+        self.mark(slot, index, true);
+        if !self.holds(&id) {
+            self.set_location(id, Some(ChunkLocation::Container { slot, index }));
+        }
+    }
+
+    /// Forgets the copies that a failed sync has lost, and falls back to copies in containers.
+    fn drop_copies(&mut self, lost: impl IntoIterator<Item = (ChunkId, ChunkLocation)>) {
+        let mut ids = HashSet::new();
+        for (id, location) in lost {
+            if self.is_at(&id, location) {
+                self.set_location(id, None);
+                ids.insert(id);
+            }
+        }
+        self.relocate_to_containers(&mut ids);
     }
 
     /// Counts the open packs and containers.
@@ -369,7 +401,7 @@ impl ChunkStore {
     /// Appends verified bytes to the active pack and updates the chunk's location.
     fn append(&self, t: &mut ChunkTable, id: &ChunkId, bytes: &[u8]) -> Result<(), ChunkError> {
         let len = u32::try_from(bytes.len()).map_err(|_| ChunkError::Mismatch(*id))?;
-        let frame = pack::FRAME_HEADER_BYTES + u64::from(len);
+        let frame = pack::frame_bytes(len);
         let has_space = |p: &ChunkPack| p.end + frame <= self.pack_bytes_max;
         let active = t.active.filter(|n| t.packs.get(n).is_some_and(has_space));
         let n = match active {
@@ -425,22 +457,16 @@ impl ChunkStore {
             let Some((location, read)) = self.read_unverified(id) else {
                 return Ok(None);
             };
-            if let Ok(bytes) = &read
-                && ChunkId::of(bytes) == *id
-            {
-                return read.map(Some).map_err(io_error("read a chunk"));
-            }
-            // Maintenance relocates chunks before deleting files, so retry if the location changed.
-            if self.table().chunks.get(id) != Some(&location) {
-                continue;
-            }
-            return match read {
-                Err(e) if !is_damage(&e) => Err(io_error("read a chunk")(e)),
+            match read {
+                Ok(bytes) if ChunkId::of(&bytes) == *id => return Ok(Some(bytes)),
+                // Maintenance moves chunks before it deletes files, so retry after a move.
+                _ if !self.table().is_at(id, location) => {}
+                Err(e) if !is_damage(&e) => return Err(io_error("read a chunk")(e)),
                 _ => {
                     self.discard_damaged(id, location);
-                    Err(ChunkError::Damaged(*id))
+                    return Err(ChunkError::Damaged(*id));
                 }
-            };
+            }
         }
     }
 
@@ -471,7 +497,7 @@ impl ChunkStore {
         if let ChunkLocation::Container { slot, index } = location {
             t.mark(slot, index, false);
         }
-        if t.chunks.get(id) != Some(&location) {
+        if !t.is_at(id, location) {
             return;
         }
         t.remove_from_pack(*id);
@@ -493,9 +519,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<ChunkTable> {
     for n in pack::list_packs(dir)? {
         let Some((p, records)) = pack::open(dir, n)? else {
             tracing::error!(pack = n, "invalid chunk pack; moving it to lost/");
-            let path = pack::pack_path(dir, n);
-            let name = path.file_name().unwrap_or_default();
-            disk::rename(&path, &dir.join("lost").join(name))?;
+            disk::move_to_lost(dir, &pack::pack_path(dir, n))?;
             disk::remove(&pack::index_path(dir, n))?;
             continue;
         };
@@ -503,12 +527,11 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<ChunkTable> {
         t.active = Some(n).filter(|_| p.end < pack_bytes_max);
         t.packs.insert(n, p);
         for r in records {
-            let (at, len) = (r.at, r.len);
-            let location = ChunkLocation::Pack { pack: n, at, len };
+            let location = r.location(n);
             // The latest record wins: the chunk may have been moved, or stored again after damage.
             if !r.removed {
                 t.set_location(r.id, Some(location));
-            } else if t.chunks.get(&r.id) == Some(&location) {
+            } else if t.is_at(&r.id, location) {
                 t.set_location(r.id, None);
             }
         }

@@ -1,16 +1,10 @@
 //! Validates received objects so every repository passes `git fsck --strict`.
 
+use std::collections::HashSet;
+
 use super::links;
 use super::objects::{ObjectError, ObjectKind};
 use crate::base::id::Oid;
-
-fn malformed(id: &Oid, expected: &'static str, why: &str) -> ObjectError {
-    ObjectError::Malformed {
-        id: *id,
-        expected,
-        why: why.to_owned(),
-    }
-}
 
 /// Checks the format of an object.
 ///
@@ -30,41 +24,30 @@ pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError
 /// # Errors
 /// Fails if git would reject the tree.
 pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
-    let mut last: Option<(Vec<u8>, bool)> = None;
-    let mut names = std::collections::HashSet::new();
-    for e in links::parse_tree(id, data)? {
-        let name = e.name.to_vec();
-        if matches!(name.as_slice(), b"" | b"." | b"..") || name.contains(&b'/') {
-            return Err(malformed(id, "a tree", "an entry has an invalid file name"));
-        }
-        if name.eq_ignore_ascii_case(b".git") {
-            return Err(malformed(id, "a tree", "an entry is named '.git'"));
-        }
-        let is_tree = e.kind == ObjectKind::Tree;
-        if e.id.is_null() {
-            return Err(malformed(id, "a tree", "an entry has the null id"));
-        }
-        let key = sort_key(&name, is_tree);
-        if let Some((l, t)) = &last
-            && sort_key(l, *t) >= key
-        {
-            return Err(malformed(id, "a tree", "its entries are out of order"));
-        }
-        if !names.insert(name.clone()) {
-            return Err(malformed(id, "a tree", "two entries have the same name"));
-        }
-        last = Some((name, is_tree));
+    let (mut names, mut last_key) = (HashSet::new(), Vec::new());
+    for entry in links::parse_tree(id, data)? {
+        let name = entry.name;
+        // Git sorts a directory as if its name ended in a slash.
+        let is_tree = entry.kind == ObjectKind::Tree;
+        let suffix: &[u8] = if is_tree { b"/" } else { b"" };
+        let key = [name, suffix].concat();
+        let why = if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
+            "an entry has an invalid file name"
+        } else if name.eq_ignore_ascii_case(b".git") {
+            "an entry is named '.git'"
+        } else if entry.id.is_null() {
+            "an entry has the null id"
+        } else if last_key >= key {
+            "its entries are out of order"
+        } else if !names.insert(name) {
+            "two entries have the same name"
+        } else {
+            last_key = key;
+            continue;
+        };
+        return Err(ObjectError::malformed(id, "a tree", why));
     }
     Ok(())
-}
-
-/// Git sorts a directory as if its name ended in a slash.
-fn sort_key(name: &[u8], is_tree: bool) -> Vec<u8> {
-    let mut k = name.to_vec();
-    if is_tree {
-        k.push(b'/');
-    }
-    k
 }
 
 #[cfg(test)]

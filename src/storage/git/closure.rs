@@ -7,6 +7,7 @@
 mod similar;
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet, VecDeque};
 
 pub use self::similar::find_similar;
@@ -20,12 +21,8 @@ const SPARE_BASES_MAX: usize = 8;
 /// The entries of the peer's trees that are searched for each entry of a directory at a new path.
 const SEARCHED_PER_NEW_ENTRY: usize = 200;
 
-fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectError {
-    ObjectError::Malformed {
-        id: *id,
-        expected,
-        why: why.to_string(),
-    }
+fn find_kind(objs: &dyn ObjectStore, id: &Oid) -> Result<Option<ObjectKind>, ObjectError> {
+    Ok(objs.find(id)?.map(|object| object.kind))
 }
 
 fn read_links(objs: &dyn ObjectStore, id: &Oid) -> Result<CommitLinks, ObjectError> {
@@ -41,18 +38,14 @@ fn read_links(objs: &dyn ObjectStore, id: &Oid) -> Result<CommitLinks, ObjectErr
 /// Follows annotated tags to the final target, appending the visited tags to `tags`.
 fn peel(objs: &dyn ObjectStore, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>, ObjectError> {
     let mut at = id;
-    loop {
-        let Some(o) = objs.find(&at)? else {
-            return Ok(None);
-        };
-        match o.kind {
-            ObjectKind::Tag => {
-                tags.push(at);
-                at = parse_tag(&at, &o.data)?.0;
-            }
-            _ => return Ok(Some(at)),
+    while let Some(object) = objs.find(&at)? {
+        if object.kind != ObjectKind::Tag {
+            return Ok(Some(at));
         }
+        tags.push(at);
+        at = parse_tag(&at, &object.data)?.0;
     }
+    Ok(None)
 }
 
 /// Resolves `id` through any tags to a commit. Returns `None` if the target is not a commit.
@@ -65,8 +58,7 @@ pub fn peeled_commit(objs: &dyn ObjectStore, id: Oid) -> Result<Option<Oid>, Obj
         Err(ObjectError::Purged(_)) => return Ok(None),
         peeled => peeled?.ok_or(ObjectError::Missing(id))?,
     };
-    let kind = objs.find(&at)?.map(|o| o.kind);
-    Ok((kind == Some(ObjectKind::Commit)).then_some(at))
+    Ok((find_kind(objs, &at)? == Some(ObjectKind::Commit)).then_some(at))
 }
 
 /// Walks commits until reaching history known to the peer.
@@ -84,21 +76,12 @@ impl MissingCommitWalk<'_> {
         if !self.queued.insert((id, theirs)) {
             return Ok(());
         }
-        let time = match self.links.get(&id) {
-            Some(l) => l.time,
-            None => {
-                if self
-                    .objs
-                    .find(&id)?
-                    .is_some_and(|o| o.kind != ObjectKind::Commit)
-                {
-                    return Ok(());
-                }
-                let l = read_links(self.objs, &id)?;
-                let t = l.time;
-                self.links.insert(id, l);
-                t
-            }
+        let time = match self.links.entry(id) {
+            Entry::Occupied(known) => known.get().time,
+            Entry::Vacant(unread) => match find_kind(self.objs, &id)? {
+                Some(ObjectKind::Commit) | None => unread.insert(read_links(self.objs, &id)?).time,
+                Some(_) => return Ok(()),
+            },
         };
         if !theirs {
             self.wanted_in_queue += 1;
@@ -134,9 +117,7 @@ impl MissingCommitWalk<'_> {
         ours.retain(|c| !self.theirs.contains(c));
         Ok(ours)
     }
-}
 
-impl MissingCommitWalk<'_> {
     /// Returns the trees of the peer's first commits and of their parents.
     fn spare_bases(&self, have: &[Oid]) -> Result<Vec<Oid>, ObjectError> {
         let known = have.iter().filter_map(|id| Some((id, self.links.get(id)?)));
@@ -177,20 +158,7 @@ pub fn missing(
     want: &[Oid],
     have: &[Oid],
 ) -> Result<Vec<Oid>, ObjectError> {
-    missing_around(objs, want, have, &RemovedObjects::default())
-}
-
-/// Like [`missing`], for a history with removals. Lists purged blobs whether or not they are stored.
-///
-/// # Errors
-/// See [`missing`].
-pub fn missing_around(
-    objs: &dyn ObjectStore,
-    want: &[Oid],
-    have: &[Oid],
-    removed: &RemovedObjects,
-) -> Result<Vec<Oid>, ObjectError> {
-    missing_with_predecessors(objs, want, have, removed).map(|it| it.ids)
+    missing_with_predecessors(objs, want, have, &RemovedObjects::default()).map(|it| it.ids)
 }
 
 /// The objects that a peer lacks.
@@ -204,7 +172,8 @@ pub struct MissingObjects {
     saved_files: Vec<SavedFile>,
 }
 
-/// Like [`missing_around`], and names the objects against which deltas are small.
+/// Like [`missing`], for a history with removals. Lists purged blobs whether or not they are
+/// stored, and names the objects against which deltas are small.
 ///
 /// # Errors
 /// See [`missing`].
@@ -234,23 +203,14 @@ pub fn missing_with_predecessors(
     let mut plain = Vec::new();
     for id in want {
         let c = peel(objs, *id, &mut tags)?.ok_or(ObjectError::Missing(*id))?;
-        if objs.find(&c)?.is_some_and(|o| o.kind == ObjectKind::Commit) {
+        if find_kind(objs, &c)? == Some(ObjectKind::Commit) {
             walk.push(c, false)?;
         } else if !have.contains(id) {
             plain.push(c);
         }
     }
     let commits = walk.run()?;
-    let mut trees = MissingTreeWalk {
-        objs,
-        listed: Vec::new(),
-        seen: HashSet::new(),
-        old: HashSet::new(),
-        predecessors: HashMap::new(),
-        saved_files: Vec::new(),
-        placed_trees: Vec::new(),
-        placed_entries: 0,
-    };
+    let mut trees = MissingTreeWalk::default();
     let ours: HashSet<Oid> = commits.iter().copied().collect();
     let mut their_roots = Vec::new();
     // A tree is compared only once, so the base trees must be listed first. In timestamp order a
@@ -271,12 +231,15 @@ pub fn missing_with_predecessors(
             bases.extend(walk.spare_bases(have)?.into_iter().map(|tree| (tree, true)));
         }
         their_roots.extend(bases.iter().filter(|it| it.1).map(|it| it.0));
-        trees.compare(l.tree, &bases, l.parents.first().copied())?;
+        trees.compare(objs, l.tree, &bases, l.parents.first().copied())?;
     }
     for id in plain {
-        trees.compare_one(id)?;
+        match find_kind(objs, &id)?.ok_or(ObjectError::Missing(id))? {
+            ObjectKind::Tree => trees.compare(objs, id, &[], None)?,
+            _ => trees.listed.extend(trees.seen.insert(id).then_some(id)),
+        }
     }
-    trees.find_moved(their_roots);
+    trees.find_moved(objs, their_roots);
     tags.retain(|t| !known_tags.contains(t));
     let mut all = tags;
     all.extend(commits);
@@ -293,8 +256,9 @@ pub fn missing_with_predecessors(
     })
 }
 
-struct MissingTreeWalk<'a> {
-    objs: &'a dyn ObjectStore,
+/// Compares trees with those of their parents, to find what a commit adds.
+#[derive(Default)]
+struct MissingTreeWalk {
     listed: Vec<Oid>,
     seen: HashSet<Oid>,
     /// Objects referenced by the peer's trees read so far.
@@ -306,25 +270,22 @@ struct MissingTreeWalk<'a> {
     placed_entries: usize,
 }
 
-/// Maps a name to (id, is a tree). Excludes submodules.
-type TreeEntryMap = BTreeMap<Vec<u8>, (Oid, bool)>;
+/// Maps a name to the id and the kind of a tree or blob. Excludes submodules.
+type TreeEntryMap = BTreeMap<Vec<u8>, (Oid, ObjectKind)>;
 
 fn read_entries(objs: &dyn ObjectStore, id: &Oid) -> Result<TreeEntryMap, ObjectError> {
     let data = objs.get(id, ObjectKind::Tree)?;
-    let mut out = BTreeMap::new();
-    for e in parse_tree(id, &data)? {
-        if e.kind != ObjectKind::Commit {
-            out.insert(e.name.to_vec(), (e.id, e.kind == ObjectKind::Tree));
-        }
-    }
-    Ok(out)
+    let entries = parse_tree(id, &data)?.into_iter();
+    let stored = entries.filter(|e| e.kind != ObjectKind::Commit);
+    Ok(stored.map(|e| (e.name.to_vec(), (e.id, e.kind))).collect())
 }
 
-impl MissingTreeWalk<'_> {
+impl MissingTreeWalk {
     /// Lists the objects in `new` not found at the same path in any of `bases`. The flag on a base
     /// is true if the peer has the base.
     fn compare(
         &mut self,
+        objs: &dyn ObjectStore,
         new: Oid,
         bases: &[(Oid, bool)],
         parent: Option<Oid>,
@@ -339,7 +300,7 @@ impl MissingTreeWalk<'_> {
                 .extend(bases.first().map(|it| (new, it.0)));
             let mut old = Vec::new();
             for (b, theirs) in &bases {
-                let e = read_entries(self.objs, b)?;
+                let e = read_entries(objs, b)?;
                 if *theirs {
                     self.old.insert(*b);
                     self.old.extend(e.values().map(|(id, _)| *id));
@@ -347,28 +308,27 @@ impl MissingTreeWalk<'_> {
                 old.push((e, *theirs));
             }
             let mut changed = Vec::new();
-            let entries = read_entries(self.objs, &new)?;
+            let entries = read_entries(objs, &new)?;
             if bases.is_empty() {
                 self.placed_trees.push(new);
                 self.placed_entries += entries.len();
             }
-            for (name, (id, is_tree)) in entries {
-                let before: Vec<(Oid, bool, bool)> = old
-                    .iter()
-                    .filter_map(|(o, theirs)| o.get(&name).map(|(b, t)| (*b, *t, *theirs)))
-                    .collect();
-                if before.iter().any(|(b, _, _)| *b == id) {
+            for (name, (id, kind)) in entries {
+                let before =
+                    (old.iter()).filter_map(|(base, theirs)| Some((*base.get(&name)?, *theirs)));
+                if before.clone().any(|((old_id, _), _)| old_id == id) {
                     continue;
                 }
-                if is_tree {
-                    let trees = before.iter().filter(|(_, t, _)| *t);
-                    let trees: Vec<_> = trees.map(|(b, _, theirs)| (*b, *theirs)).collect();
+                let mut before = before
+                    .filter(|(entry, _)| entry.1 == kind)
+                    .map(|(entry, theirs)| (entry.0, theirs));
+                if kind == ObjectKind::Tree {
+                    let trees: Vec<_> = before.collect();
                     let above = path.as_ref().filter(|it| it.len() < DEPTH_MAX);
                     stack.push((id, trees, above.map(|it| [&it[..], &[name]].concat())));
                 } else if self.seen.insert(id) {
                     self.listed.push(id);
-                    let blob = before.iter().find(|(_, is_tree, _)| !is_tree);
-                    self.predecessors.extend(blob.map(|it| (id, it.0)));
+                    self.predecessors.extend(before.next().map(|it| (id, it.0)));
                     changed.push((id, name));
                 }
             }
@@ -386,7 +346,7 @@ impl MissingTreeWalk<'_> {
 
     /// Adds to `old` what the peer has elsewhere, so that a moved or copied directory is not sent again.
     /// The work is proportional to the directories at new paths, so a large volume is searched in part.
-    fn find_moved(&mut self, their_roots: Vec<Oid>) {
+    fn find_moved(&mut self, objs: &dyn ObjectStore, their_roots: Vec<Oid>) {
         let moved = self.placed_trees.iter().filter(|id| self.old.contains(*id));
         let mut queue: VecDeque<Oid> = moved.copied().chain(their_roots).collect();
         let placed: HashSet<Oid> = self.placed_trees.iter().copied().collect();
@@ -399,29 +359,16 @@ impl MissingTreeWalk<'_> {
                 continue;
             }
             // An unreadable tree only costs bytes.
-            let entries = read_entries(self.objs, &tree).unwrap_or_default();
+            let entries = read_entries(objs, &tree).unwrap_or_default();
             budget = budget.saturating_sub(entries.len());
-            for (id, is_tree) in entries.into_values() {
+            for (id, kind) in entries.into_values() {
                 self.old.insert(id);
                 if placed.contains(&id) {
                     queue.push_front(id);
-                } else if is_tree {
+                } else if kind == ObjectKind::Tree {
                     queue.push_back(id);
                 }
             }
-        }
-    }
-
-    fn compare_one(&mut self, id: Oid) -> Result<(), ObjectError> {
-        match self.objs.find(&id)?.map(|o| o.kind) {
-            Some(ObjectKind::Tree) => self.compare(id, &[], None),
-            Some(_) => {
-                if self.seen.insert(id) {
-                    self.listed.push(id);
-                }
-                Ok(())
-            }
-            None => Err(ObjectError::Missing(id)),
         }
     }
 }
@@ -494,7 +441,8 @@ pub fn verify_around(
         }
         let o = objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
         if expected.is_some_and(|k| k != o.kind) {
-            return Err(malformed(&id, "of the kind declared by its parent", o.kind));
+            let expected = "of the kind declared by its parent";
+            return Err(ObjectError::malformed(&id, expected, o.kind));
         }
         match o.kind {
             ObjectKind::Blob => {}
@@ -518,12 +466,7 @@ pub fn verify_around(
             }
             ObjectKind::Tree => {
                 super::check::tree(&id, &o.data)?;
-                for (child, is_tree) in read_entries(objs, &id)?.into_values() {
-                    let kind = if is_tree {
-                        ObjectKind::Tree
-                    } else {
-                        ObjectKind::Blob
-                    };
+                for (child, kind) in read_entries(objs, &id)?.into_values() {
                     stack.push((child, Some(kind)));
                 }
             }

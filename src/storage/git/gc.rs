@@ -10,9 +10,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use super::repack::{
-    git, list_indexes, open_index, redundant_packs, remove, run, run_at_low_priority,
+    discard_partial_packs, git, list_indexes, open_index, redundant_packs, remove, run,
+    run_at_low_priority,
 };
 use super::repo::BareRepo;
 use crate::base::durable;
@@ -95,27 +97,47 @@ pub fn gc(repo: &BareRepo) -> io::Result<(RepoSize, RepoSize)> {
 /// Durably writes the combined pack. Returns the index paths of the now redundant packs.
 fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
     let before = list_indexes(repo.path())?;
-    let out = run(git(repo.path())
-        .args(["-c", "pack.windowMemory=64m"])
-        .args(["-c", "pack.deltaCacheSize=64m"])
-        .args(["-c", "core.bigFileThreshold=16m"])
-        .args(["pack-objects", "-q", "--non-empty", "--delta-base-offset"])
-        .args(["--all", "--keep-unreachable", "--pack-loose-unreachable"])
-        .arg("--honor-pack-keep")
-        .arg(scratch.join("pack")))
-    .inspect_err(|_| super::repack::discard_partial_packs(repo.path()))?;
-    let mut new = BTreeSet::new();
-    for hash in String::from_utf8_lossy(&out).split_whitespace() {
-        let name = format!("pack-{hash}");
-        new.insert(install(&scratch.join(&name), &repo.pack_dir().join(&name))?);
-    }
-    durable::sync_dir(&repo.pack_dir())?;
+    let everything = [
+        "--all",
+        "--keep-unreachable",
+        "--pack-loose-unreachable",
+        "--honor-pack-keep",
+    ];
+    let output = run(&mut pack_objects(repo, scratch, &everything));
+    let new = install_packs(repo, scratch, output)?;
     let old: BTreeSet<PathBuf> = before.difference(&new).cloned().collect();
     redundant_packs(old, &new)
 }
 
+/// Builds the command that writes well-compressed packs into `scratch`, with bounded memory.
+pub(super) fn pack_objects(repo: &BareRepo, scratch: &Path, options: &[&str]) -> Command {
+    let mut command = git(repo.path());
+    command
+        .args(["-c", "pack.windowMemory=64m"])
+        .args(["-c", "pack.deltaCacheSize=64m"])
+        .args(["-c", "core.bigFileThreshold=16m"])
+        .args(["pack-objects", "-q", "--non-empty", "--delta-base-offset"])
+        .args(options)
+        .arg(scratch.join("pack"));
+    command
+}
+
+/// Durably installs the packs that the output of [`pack_objects`] names. Returns their indexes.
+pub(super) fn install_packs(
+    repo: &BareRepo,
+    scratch: &Path,
+    output: io::Result<String>,
+) -> io::Result<BTreeSet<PathBuf>> {
+    let hashes = output.inspect_err(|_| discard_partial_packs(repo.path()))?;
+    let names = hashes.split_whitespace().map(|hash| format!("pack-{hash}"));
+    let indexes = names.map(|name| install(&scratch.join(&name), &repo.pack_dir().join(&name)));
+    let indexes = indexes.collect::<io::Result<_>>()?;
+    durable::sync_dir(&repo.pack_dir())?;
+    Ok(indexes)
+}
+
 /// Moves a pack into the pack directory. The index moves last and makes the pack visible.
-pub(super) fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
+fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
     let idx = to.with_extension("idx");
     // Pack names are content hashes, so an existing pack is identical.
     if idx.exists() {
@@ -137,12 +159,10 @@ pub(super) fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
 fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
     let objects = scratch.join("objects");
     fs::create_dir(&objects)?;
+    let alternate = std::path::absolute(repo.path().join("objects"))?;
     run(git(repo.path())
         .env("GIT_OBJECT_DIRECTORY", &objects)
-        .env(
-            "GIT_ALTERNATE_OBJECT_DIRECTORIES",
-            std::path::absolute(repo.path().join("objects"))?,
-        )
+        .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", alternate)
         .args(["commit-graph", "write", "--reachable"]))?;
     let from = objects.join("info/commit-graph");
     // git writes no graph for a repository that is shallow or has no commits.

@@ -7,10 +7,12 @@
 mod builder;
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::{Decompress, FlushDecompress, Status};
+use gix::hash::Kind::Sha1;
+use gix_pack::data::Entry;
 
 pub use self::builder::QuarantineBuilder;
 use super::check;
@@ -19,7 +21,7 @@ use super::objects::{
     GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
 };
 pub use super::pack::SharedRange;
-use super::pack::{PackWriter, WrittenPack, write_entry_header};
+use super::pack::{self, EntryEncoder, PackWriter, WrittenPack, whole_header};
 use super::repo::BareRepo;
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
@@ -30,6 +32,8 @@ const BUFFERED_BLOB_BYTES_MAX: u64 = 1 << 20;
 const STRUCTURE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of objects in a stream.
 const OBJECTS_MAX: u32 = 50_000_000;
+/// Longest header of an entry, which holds 60 bits of size.
+const ENTRY_HEADER_BYTES_MAX: usize = 9;
 
 /// Why a stream was refused.
 #[derive(Debug, thiserror::Error)]
@@ -73,8 +77,15 @@ pub fn size_max(kind: ObjectKind) -> u64 {
     }
 }
 
-fn format_error(why: impl Into<String>) -> IncomingError {
-    IncomingError::Format(why.into())
+fn format_error(why: impl ToString) -> IncomingError {
+    IncomingError::Format(why.to_string())
+}
+
+fn check_count(count: u32) -> Result<u32, IncomingError> {
+    match count {
+        1..=OBJECTS_MAX => Ok(count),
+        _ => Err(format_error(format!("{count} objects"))),
+    }
 }
 
 /// Counts received objects for progress reporting.
@@ -99,12 +110,8 @@ impl PackProgress {
     #[must_use]
     pub fn bytes(&self) -> (u64, u64) {
         let arrived = self.bytes.load(Ordering::Relaxed);
-        (
-            arrived,
-            self.expected_bytes
-                .load(Ordering::Relaxed)
-                .saturating_sub(arrived),
-        )
+        let expected = self.expected_bytes.load(Ordering::Relaxed);
+        (arrived, expected.saturating_sub(arrived))
     }
 
     /// Returns whether anything has arrived that a later fetch need not repeat.
@@ -157,13 +164,13 @@ pub fn receive_with_progress(
     from: impl Read,
     progress: &PackProgress,
 ) -> Result<QuarantinedPack, IncomingError> {
-    let mut w = None;
-    let (ids, structure) = read(from, progress, |count| {
-        Ok(w.insert(PackWriter::create(&repo.incoming_dir(), count)?))
-    })?;
-    let pack = w.ok_or_else(|| format_error("no data received"))?.close()?;
+    let mut stream = PackStreamReader::new(from);
+    let count = stream.read_count()?;
+    progress.set_total(count);
+    let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
+    let (ids, structure) = stream.read_objects(count, Some(&mut writer), progress)?;
     Ok(QuarantinedPack {
-        pack,
+        pack: writer.close()?,
         ids,
         structure,
         spilled: BTreeSet::new(),
@@ -179,11 +186,8 @@ pub fn check_sendable(repo: &BareRepo, new: &[Oid], have: &[Oid]) -> Result<(), 
         let size = repo.size(&id)?;
         if size > OBJECT_BYTES_MAX || size > STRUCTURE_BYTES_MAX && !repo.is_blob(&id)? {
             let why = format!("it has {size} bytes; store large files with git-lfs");
-            return Err(ObjectError::Malformed {
-                id,
-                expected: "small enough to replicate",
-                why,
-            });
+            let expected = "small enough to replicate";
+            return Err(ObjectError::malformed(&id, expected, why));
         }
     }
     Ok(())
@@ -194,143 +198,107 @@ pub fn check_sendable(repo: &BareRepo, new: &[Oid], have: &[Oid]) -> Result<(), 
 /// # Errors
 /// See [`IncomingError`].
 pub fn parse(bytes: &[u8]) -> Result<InMemoryPack, IncomingError> {
-    let mut kept = NullEntrySink;
-    let (ids, objects) = read(bytes, &PackProgress::default(), |_| Ok(&mut kept))?;
+    let mut stream = PackStreamReader::new(bytes);
+    let count = stream.read_count()?;
+    let (ids, objects) = stream.read_objects(count, None, &PackProgress::default())?;
     Ok(InMemoryPack { ids, objects })
 }
 
-/// Destination for the entries of a pack stream.
-trait PackEntrySink {
-    /// Whether the sink stores blobs, so the reader can drop blobs from memory.
-    const HOLDS_BLOBS: bool;
-    fn entry(&mut self, id: Oid, entry: &[u8]) -> io::Result<()>;
-}
-
-impl PackEntrySink for PackWriter {
-    const HOLDS_BLOBS: bool = true;
-    fn entry(&mut self, id: Oid, entry: &[u8]) -> io::Result<()> {
-        self.add_compressed(id, entry)
-    }
-}
-
-/// Discards entries, so the reader keeps every object in memory.
-struct NullEntrySink;
-
-impl PackEntrySink for NullEntrySink {
-    const HOLDS_BLOBS: bool = false;
-    fn entry(&mut self, _: Oid, _: &[u8]) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Reads a pack stream. Returns every id, and the objects except blobs stored by the sink.
-fn read<'a, S: PackEntrySink + 'a>(
-    from: impl Read,
-    progress: &PackProgress,
-    sink: impl FnOnce(u32) -> Result<&'a mut S, IncomingError>,
-) -> Result<(BTreeSet<Oid>, MemoryStore), IncomingError> {
-    let mut r = PackStreamReader {
-        inner: BufReader::with_capacity(64 << 10, from),
-        hash: gix::hash::hasher(gix::hash::Kind::Sha1),
-    };
-    let mut head = [0; 12];
-    r.read_hashed(&mut head)?;
-    let [b'P', b'A', b'C', b'K', 0, 0, 0, 2, a, b, c, d] = head else {
-        return Err(format_error("wrong header"));
-    };
-    let count = u32::from_be_bytes([a, b, c, d]);
-    if count == 0 || count > OBJECTS_MAX {
-        return Err(format_error(format!("{count} objects")));
-    }
-    progress.set_total(count);
-    let w = sink(count)?;
-    let mut ids = BTreeSet::new();
-    let objects = MemoryStore::default();
-    let mut entry = Vec::new();
-    for _ in 0..count {
-        let (id, kept) = r.copy_object(w, &mut entry)?;
-        if let Some(o) = kept {
-            check::object(&id, o.kind, &o.data)?;
-            if o.kind != ObjectKind::Blob || !S::HOLDS_BLOBS {
-                objects.insert(id, o);
-            }
-        }
-        if !ids.insert(id) {
-            return Err(format_error("duplicate object"));
-        }
-        progress.count_object();
-    }
-    let ours = r
-        .hash
-        .clone()
-        .try_finalize()
-        .map_err(|e| format_error(e.to_string()))?;
-    let mut theirs = [0; 20];
-    r.inner.read_exact(&mut theirs)?;
-    if ours != Oid::from(theirs) {
-        return Err(format_error("checksum mismatch"));
-    }
-    Ok((ids, objects))
-}
-
+/// Parses a pack stream, and computes its checksum on the way.
 struct PackStreamReader<R> {
     inner: BufReader<R>,
     hash: gix::hash::Hasher,
 }
 
 impl<R: Read> PackStreamReader<R> {
-    fn read_hashed(&mut self, buf: &mut [u8]) -> io::Result<()> {
-        self.inner.read_exact(buf)?;
-        self.hash.update(buf);
-        Ok(())
+    fn new(from: R) -> Self {
+        Self {
+            inner: BufReader::with_capacity(64 << 10, from),
+            hash: gix::hash::hasher(Sha1),
+        }
     }
 
-    fn read_byte(&mut self) -> io::Result<u8> {
-        let mut b = [0];
-        self.read_hashed(&mut b)?;
-        let [b] = b;
-        Ok(b)
-    }
-
-    fn read_header(&mut self) -> Result<(ObjectKind, u64), IncomingError> {
-        let first = self.read_byte()?;
-        let kind = match (first >> 4) & 7 {
-            1 => ObjectKind::Commit,
-            2 => ObjectKind::Tree,
-            3 => ObjectKind::Blob,
-            4 => ObjectKind::Tag,
-            _ => return Err(format_error("deltas are not supported")),
+    /// Reads the header of the stream, and returns the number of objects.
+    fn read_count(&mut self) -> Result<u32, IncomingError> {
+        let [b'P', b'A', b'C', b'K', 0, 0, 0, 2, count @ ..] = self.read_hashed::<12>()? else {
+            return Err(format_error("wrong header"));
         };
-        let mut size = u64::from(first & 15);
-        let (mut shift, mut more) = (4, first & 0x80 != 0);
-        while more {
-            let b = self.read_byte()?;
-            if shift > 57 {
+        check_count(u32::from_be_bytes(count))
+    }
+
+    /// Reads the rest of the stream. Returns every id, and the objects except the blobs that
+    /// `writer` stores.
+    fn read_objects(
+        mut self,
+        count: u32,
+        mut writer: Option<&mut PackWriter>,
+        progress: &PackProgress,
+    ) -> Result<(BTreeSet<Oid>, MemoryStore), IncomingError> {
+        let (mut ids, objects, mut entry) = (BTreeSet::new(), MemoryStore::default(), Vec::new());
+        for _ in 0..count {
+            let (id, kept) = self.read_object(&mut entry, writer.is_none())?;
+            if let Some(writer) = &mut writer {
+                writer.add_compressed(id, &entry)?;
+            }
+            if let Some(o) = kept {
+                check::object(&id, o.kind, &o.data)?;
+                if o.kind != ObjectKind::Blob || writer.is_none() {
+                    objects.insert(id, o);
+                }
+            }
+            if !ids.insert(id) {
+                return Err(format_error("duplicate object"));
+            }
+            progress.count_object();
+        }
+        let ours = self.hash.try_finalize().map_err(format_error)?;
+        let mut theirs = [0; 20];
+        self.inner.read_exact(&mut theirs)?;
+        if ours != Oid::from(theirs) {
+            return Err(format_error("checksum mismatch"));
+        }
+        Ok((ids, objects))
+    }
+
+    fn read_hashed<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.inner.read_exact(&mut bytes)?;
+        self.hash.update(&bytes);
+        Ok(bytes)
+    }
+
+    /// Returns the kind and the size of the next object. `header` is scratch space.
+    fn read_header(&mut self, header: &mut Vec<u8>) -> Result<(ObjectKind, u64), IncomingError> {
+        // The bytes are gathered first, because gix would report a bad header as an I/O error.
+        header.clear();
+        while header.last().is_none_or(|byte| byte & 0x80 != 0) {
+            if header.len() == ENTRY_HEADER_BYTES_MAX {
                 return Err(format_error("object size overflows"));
             }
-            size |= u64::from(b & 0x7f) << shift;
-            shift += 7;
-            more = b & 0x80 != 0;
+            header.extend(self.read_hashed::<1>()?);
         }
+        let entry = Entry::from_bytes(header, 0, Sha1).ok();
+        let whole = entry.and_then(|it| Some((it.header.as_kind()?, it.decompressed_size)));
+        let (kind, size) = whole.ok_or_else(|| format_error("deltas are not supported"))?;
         if size > size_max(kind) {
             return Err(format_error(format!("an object of {size} bytes")));
         }
         Ok((kind, size))
     }
 
-    /// Copies an object to the sink. Also returns the object, except for a large blob stored by the
-    /// sink.
-    fn copy_object<S: PackEntrySink>(
+    /// Reads the next entry into `entry`. Returns the id, and the object unless it is a large blob
+    /// that is not to be kept.
+    fn read_object(
         &mut self,
-        w: &mut S,
         entry: &mut Vec<u8>,
+        keeps_large_blobs: bool,
     ) -> Result<(Oid, Option<GitObject>), IncomingError> {
-        let (kind, size) = self.read_header()?;
+        let (kind, size) = self.read_header(entry)?;
         entry.clear();
-        write_entry_header(kind, size, entry);
-        let mut hash = gix::hash::hasher(gix::hash::Kind::Sha1);
+        whole_header(kind).write_to(size, entry)?;
+        let mut hash = gix::hash::hasher(Sha1);
         hash.update(format!("{kind} {size}\0").as_bytes());
-        let keep = kind != ObjectKind::Blob || size <= BUFFERED_BLOB_BYTES_MAX || !S::HOLDS_BLOBS;
+        let keep = kind != ObjectKind::Blob || size <= BUFFERED_BLOB_BYTES_MAX || keeps_large_blobs;
         let mut kept = Vec::new();
         let mut z = Decompress::new(true);
         let mut out = vec![0; 64 << 10];
@@ -340,9 +308,8 @@ impl<R: Read> PackStreamReader<R> {
                 return Err(format_error("truncated object"));
             }
             let (before_in, before_out) = (z.total_in(), z.total_out());
-            let status = z
-                .decompress(input, &mut out, FlushDecompress::None)
-                .map_err(|e| format_error(e.to_string()))?;
+            let status = z.decompress(input, &mut out, FlushDecompress::None);
+            let status = status.map_err(format_error)?;
             let used = usize::try_from(z.total_in() - before_in).unwrap_or(0);
             let made = usize::try_from(z.total_out() - before_out).unwrap_or(0);
             let (Some(raw), Some(data)) = (input.get(..used), out.get(..made)) else {
@@ -371,30 +338,18 @@ impl<R: Read> PackStreamReader<R> {
         if z.total_out() != size {
             return Err(format_error("object is shorter than declared"));
         }
-        let id = hash
-            .try_finalize()
-            .map_err(|e| format_error(e.to_string()))?;
-        w.entry(id, entry)?;
-        let object = keep.then(|| GitObject {
-            kind,
-            data: std::sync::Arc::new(kept),
-        });
-        Ok((id, object))
+        let id = hash.try_finalize().map_err(format_error)?;
+        Ok((id, keep.then(|| GitObject::new(kind, kept))))
     }
 }
 
 /// A read-only store layering received objects over existing objects.
+#[derive(Debug)]
 pub struct QuarantineView<'a> {
     ids: &'a BTreeSet<Oid>,
     objects: &'a MemoryStore,
     pack: Option<&'a QuarantinedPack>,
     held: &'a dyn ObjectStore,
-}
-
-impl std::fmt::Debug for QuarantineView<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("QuarantineView").finish_non_exhaustive()
-    }
 }
 
 impl ObjectStore for QuarantineView<'_> {
@@ -405,14 +360,7 @@ impl ObjectStore for QuarantineView<'_> {
         let Some(pack) = self.pack.filter(|_| self.ids.contains(id)) else {
             return self.held.find(id);
         };
-        let read = pack.pack.read(id).map_err(|e| ObjectError::Store {
-            at: "reading received objects",
-            why: e.to_string(),
-        })?;
-        Ok(read.map(|(kind, data)| GitObject {
-            kind,
-            data: std::sync::Arc::new(data),
-        }))
+        (pack.pack.read(id)).map_err(|e| ObjectError::store("reading received objects", e))
     }
 
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
@@ -424,10 +372,8 @@ impl ObjectStore for QuarantineView<'_> {
     }
 
     fn put(&self, _: ObjectKind, _: Vec<u8>) -> Result<Oid, ObjectError> {
-        Err(ObjectError::Store {
-            at: "verifying received objects",
-            why: "the quarantine is read-only".to_owned(),
-        })
+        let why = "the quarantine is read-only";
+        Err(ObjectError::store("verifying received objects", why))
     }
 }
 
@@ -521,7 +467,7 @@ pub fn send(
     held: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
-    to: &mut dyn io::Write,
+    to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
     let objects = list_to_send(held, want, have, &RemovedObjects::default(), &|_| false)?;
     send_listed(held, &objects.ids, to)
@@ -553,44 +499,20 @@ pub fn list_to_send(
 pub fn send_listed(
     held: &dyn ObjectStore,
     ids: &[Oid],
-    to: &mut dyn io::Write,
+    to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
     let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
-    let mut out = PackChecksumWriter {
-        to,
-        hash: gix::hash::hasher(gix::hash::Kind::Sha1),
-    };
-    let mut head = b"PACK\0\0\0\x02".to_vec();
-    head.extend_from_slice(&count.to_be_bytes());
-    out.put(&head)?;
-    let mut z = flate2::Compress::new(flate2::Compression::new(1), true);
-    let mut entry = Vec::new();
+    let mut out = gix::hash::io::Write::new(to, Sha1);
+    out.write_all(&pack::encode_header(count))?;
+    let (mut encoder, mut entry) = (EntryEncoder::new(), Vec::new());
     for id in ids {
-        let o = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
+        let object = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
         entry.clear();
-        write_entry_header(o.kind, o.data.len() as u64, &mut entry);
-        z.reset();
-        super::pack::deflate(&mut z, &o.data, &mut entry)?;
-        out.put(&entry)?;
+        encoder.append(whole_header(object.kind), &object.data, &mut entry)?;
+        out.write_all(&entry)?;
     }
-    let sum = out
-        .hash
-        .try_finalize()
-        .map_err(|e| format_error(e.to_string()))?;
-    out.to.write_all(sum.as_slice())?;
+    pack::write_trailer(out)?;
     Ok(count)
-}
-
-struct PackChecksumWriter<'a> {
-    to: &'a mut dyn io::Write,
-    hash: gix::hash::Hasher,
-}
-
-impl PackChecksumWriter<'_> {
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hash.update(bytes);
-        self.to.write_all(bytes)
-    }
 }
 
 #[cfg(test)]

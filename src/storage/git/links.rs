@@ -26,11 +26,7 @@ pub(super) struct TreeLink<'a> {
 }
 
 fn unreadable(id: &Oid, expected: &'static str) -> ObjectError {
-    ObjectError::Malformed {
-        id: *id,
-        expected,
-        why: "the object does not parse".to_owned(),
-    }
+    ObjectError::malformed(id, expected, "the object does not parse")
 }
 
 fn id_after(line: Option<&[u8]>, key: &[u8]) -> Option<Oid> {
@@ -45,12 +41,9 @@ pub(super) fn parse_commit(id: &Oid, data: &[u8]) -> Result<CommitLinks, ObjectE
     while let Some(line) = lines.next_if(|line| line.starts_with(b"parent ")) {
         parents.push(id_after(Some(line), b"parent ").ok_or_else(bad)?);
     }
-    lines
-        .next_if(|line| line.starts_with(b"author "))
-        .ok_or_else(bad)?;
-    let committer = lines
-        .next_if(|line| line.starts_with(b"committer "))
-        .ok_or_else(bad)?;
+    let mut expect_line = |key: &[u8]| lines.next_if(|line| line.starts_with(key)).ok_or_else(bad);
+    expect_line(b"author ")?;
+    let committer = expect_line(b"committer ")?;
     let seconds = committer.rsplit(|b| *b == b' ').nth(1);
     let time = seconds.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
     Ok(CommitLinks {

@@ -9,6 +9,7 @@ pub use gix::object::Kind as ObjectKind;
 pub use removal::{CutStore, RedactedStore, RemovedObjects};
 
 use crate::base::id::Oid;
+use crate::base::sync::{read_lock, write_lock};
 
 /// The kind and content of a git object, without the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +18,15 @@ pub struct GitObject {
     pub kind: ObjectKind,
     /// The object content.
     pub data: Arc<Vec<u8>>,
+}
+
+impl GitObject {
+    /// Wraps the content of an object.
+    #[must_use]
+    pub fn new(kind: ObjectKind, data: Vec<u8>) -> Self {
+        let data = Arc::new(data);
+        Self { kind, data }
+    }
 }
 
 /// Why objects could not be read or written.
@@ -47,6 +57,18 @@ pub enum ObjectError {
         /// The underlying error message.
         why: String,
     },
+}
+
+impl ObjectError {
+    pub(crate) fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> Self {
+        let (id, why) = (*id, why.to_string());
+        Self::Malformed { id, expected, why }
+    }
+
+    pub(crate) fn store(at: &'static str, why: impl ToString) -> Self {
+        let why = why.to_string();
+        Self::Store { at, why }
+    }
 }
 
 /// A content-addressed store of git objects.
@@ -93,16 +115,20 @@ pub trait ObjectStore: Send + Sync {
         if o.kind == kind {
             return Ok(o.data);
         }
-        Err(ObjectError::Malformed {
-            id: *id,
-            expected: match kind {
-                ObjectKind::Blob => "a blob",
-                ObjectKind::Tree => "a tree",
-                ObjectKind::Commit => "a commit",
-                ObjectKind::Tag => "a tag",
-            },
-            why: format!("it is a {}", o.kind),
-        })
+        let expected = match kind {
+            ObjectKind::Blob => "a blob",
+            ObjectKind::Tree => "a tree",
+            ObjectKind::Commit => "a commit",
+            ObjectKind::Tag => "a tag",
+        };
+        let why = format!("it is a {}", o.kind);
+        Err(ObjectError::malformed(id, expected, why))
+    }
+}
+
+impl std::fmt::Debug for dyn ObjectStore + '_ {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ObjectStore").finish_non_exhaustive()
     }
 }
 
@@ -159,19 +185,17 @@ impl MemoryStore {
     /// Returns the object if staged in memory, ignoring the base store.
     #[must_use]
     pub fn staged(&self, id: &Oid) -> Option<GitObject> {
-        self.map.read().ok()?.get(id).cloned()
+        read_lock(&self.map).get(id).cloned()
     }
 
     /// Stages an object under a precomputed id, ignoring the base store.
     pub fn insert(&self, id: Oid, o: GitObject) {
-        if let Ok(mut m) = self.map.write() {
-            m.entry(id).or_insert(o);
-        }
+        write_lock(&self.map).entry(id).or_insert(o);
     }
 
     /// Keeps all objects that another stage has in memory.
     pub fn absorb(&self, other: &Self) {
-        let objects = other.map.read().map(|map| map.clone()).unwrap_or_default();
+        let objects = read_lock(&other.map).clone();
         for (id, object) in objects {
             self.insert(id, object);
         }
@@ -183,18 +207,6 @@ impl MemoryStore {
         let map = self.map.into_inner();
         let map = map.unwrap_or_else(std::sync::PoisonError::into_inner);
         map.into_iter().collect()
-    }
-
-    /// Number of objects in memory.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.map.read().map_or(0, |m| m.len())
-    }
-
-    /// Whether nothing is in memory.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 }
 
@@ -212,11 +224,8 @@ impl ObjectStore for MemoryStore {
             Some(b) => b.has(&id)?,
             None => false,
         };
-        if !known && let Ok(mut m) = self.map.write() {
-            m.entry(id).or_insert_with(|| GitObject {
-                kind,
-                data: Arc::new(data),
-            });
+        if !known {
+            self.insert(id, GitObject::new(kind, data));
         }
         Ok(id)
     }
@@ -234,15 +243,10 @@ impl ObjectStore for MemoryStore {
 }
 
 /// Reads from two stores in order.
+#[derive(Debug)]
 pub struct LayeredStore {
     first: Arc<dyn ObjectStore>,
     second: Arc<dyn ObjectStore>,
-}
-
-impl std::fmt::Debug for LayeredStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LayeredStore").finish_non_exhaustive()
-    }
 }
 
 impl LayeredStore {
@@ -287,10 +291,10 @@ mod tests {
             stage.put(ObjectKind::Blob, b"a".to_vec()).expect("memory"),
             a
         );
-        assert!(stage.is_empty());
+        assert_eq!(stage.staged(&a), None);
         let b = stage.put(ObjectKind::Blob, b"b".to_vec()).expect("memory");
-        assert_eq!(stage.len(), 1);
         assert!(stage.has(&a).expect("memory") && stage.has(&b).expect("memory"));
         assert_eq!(b.to_string(), "63d8dbd40c23542e740659a7168a0ce3138ea748");
+        assert_eq!(stage.into_objects().len(), 1);
     }
 }

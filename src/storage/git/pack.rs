@@ -8,7 +8,7 @@
 //! After a failed fsync the kernel may discard dirty pages and report success on a retry. Such a
 //! pack is therefore deleted, and a retry writes a new file.
 
-mod delta;
+pub(super) mod delta;
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -16,33 +16,38 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use flate2::bufread::ZlibDecoder;
 use flate2::{Compress, Compression, FlushCompress, Status};
+use gix::hash::Kind::Sha1;
+use gix::hash::io::Write as HashingWriter;
+use gix_pack::data::entry::Header;
+use gix_pack::data::{Entry, Version};
 use tempfile::TempPath;
 
 pub use self::delta::SharedRange;
 use super::objects::{GitObject, ObjectKind, id_of};
 use crate::base::id::Oid;
+use crate::base::io_error::ignore_not_found;
 
+/// The offset of the first entry.
+pub(super) const HEADER_BYTES: u64 = 12;
 /// The most deltas between an object and a whole one. git's default is 50.
 const DELTA_DEPTH_MAX: u8 = 32;
 /// A smaller object is read faster whole, and a delta would save little.
 const DELTA_OBJECT_BYTES_MIN: usize = 1024;
-/// The type of an entry that is a delta against an earlier entry.
-const OFFSET_DELTA: u8 = 6;
 
 /// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
 
 /// A pack being written under `incoming/`.
 pub struct PackWriter {
-    out: BufWriter<File>,
+    out: HashingWriter<BufWriter<File>>,
     path: TempPath,
-    hash: gix::hash::Hasher,
     offset: u64,
     announced: u32,
     entries: Vec<PackIndexEntry>,
     deltas: DeltaEntries,
-    zlib: Compress,
+    encoder: EntryEncoder,
     scratch: Vec<u8>,
 }
 
@@ -122,36 +127,20 @@ impl PackWriter {
         fs::create_dir_all(incoming)?;
         let n = SERIAL.fetch_add(1, Ordering::Relaxed);
         let path = incoming.join(format!("{}-{n}.pack", std::process::id()));
-        let mut options = File::options();
-        let file = options
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(&path)?;
+        let file = File::create_new(&path)?;
         let path = TempPath::try_from_path(path)?;
-        let mut w = Self {
-            out: BufWriter::with_capacity(256 << 10, file),
+        let mut out = HashingWriter::new(BufWriter::with_capacity(256 << 10, file), Sha1);
+        out.write_all(&encode_header(count))?;
+        Ok(Self {
+            out,
             path,
-            hash: gix::hash::hasher(gix::hash::Kind::Sha1),
-            offset: 0,
+            offset: HEADER_BYTES,
             announced: count,
             entries: Vec::with_capacity((count as usize).min(1 << 16)),
             deltas: DeltaEntries::default(),
-            zlib: Compress::new(Compression::new(1), true),
+            encoder: EntryEncoder::new(),
             scratch: Vec::new(),
-        };
-        let mut header = *b"PACK\0\0\0\x02\0\0\0\0";
-        if let Some(n) = header.get_mut(8..12) {
-            n.copy_from_slice(&count.to_be_bytes());
-        }
-        w.emit(&header)?;
-        Ok(w)
-    }
-
-    fn emit(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hash.update(bytes);
-        self.offset += bytes.len() as u64;
-        self.out.write_all(bytes)
+        })
     }
 
     /// Adds an object and returns the id.
@@ -169,11 +158,13 @@ impl PackWriter {
     /// # Errors
     /// Fails on I/O errors.
     pub fn add_with_id(&mut self, id: Oid, kind: ObjectKind, data: &[u8]) -> io::Result<()> {
+        self.add_entry(id, whole_header(kind), data)
+    }
+
+    fn add_entry(&mut self, id: Oid, header: Header, data: &[u8]) -> io::Result<()> {
         let mut entry = std::mem::take(&mut self.scratch);
         entry.clear();
-        write_entry_header(kind, data.len() as u64, &mut entry);
-        self.zlib.reset();
-        deflate(&mut self.zlib, data, &mut entry)?;
+        self.encoder.append(header, data, &mut entry)?;
         let done = self.add_compressed(id, &entry);
         self.scratch = entry;
         done
@@ -193,16 +184,13 @@ impl PackWriter {
         if data.len() < DELTA_OBJECT_BYTES_MIN {
             return self.add_with_id(id, kind, data);
         }
-        let base_offset = self
-            .entries
-            .get(position)
-            .ok_or(io::ErrorKind::NotFound)?
-            .offset;
+        let base = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
+        let base_offset = base.offset;
         let (base_kind, base_len, depth) = match self.deltas.0.get(&base_offset) {
             Some(base) => (base.kind, base.object_len, base.depth + 1),
             None => {
                 self.out.flush()?;
-                let (kind, len, _) = read_entry_header(self.out.get_ref(), base_offset)?;
+                let (kind, len, _) = read_entry_header(self.out.inner.get_ref(), base_offset)?;
                 (kind, usize::try_from(len).map_err(io::Error::other)?, 1)
             }
         };
@@ -210,20 +198,18 @@ impl PackWriter {
         if base_kind != kind || depth > DELTA_DEPTH_MAX {
             return self.add_with_id(id, kind, data);
         }
-        let (instructions, mut entry) = (delta::encode(base_len, data, shared), Vec::new());
-        write_type_and_size(OFFSET_DELTA, instructions.len() as u64, &mut entry);
-        delta::write_distance(self.offset - base_offset, &mut entry);
+        let instructions = delta::encode(base_len, data, shared);
+        let base_distance = self.offset - base_offset;
+        let header = Header::OfsDelta { base_distance };
         let described = DeltaEntry {
             base_offset,
-            data_offset: self.offset + entry.len() as u64,
+            data_offset: self.offset + header.size(instructions.len() as u64) as u64,
             kind,
             object_len: data.len(),
             depth,
         };
         self.deltas.0.insert(self.offset, described);
-        self.zlib.reset();
-        deflate(&mut self.zlib, &instructions, &mut entry)?;
-        self.add_compressed(id, &entry)
+        self.add_entry(id, header, &instructions)
     }
 
     /// Adds an encoded pack entry: header and zlib stream.
@@ -236,7 +222,8 @@ impl PackWriter {
             crc32: crc32fast::hash(entry),
             offset: self.offset,
         });
-        self.emit(entry)
+        self.offset += entry.len() as u64;
+        self.out.write_all(entry)
     }
 
     /// Returns the id of the object that was added at this position.
@@ -252,7 +239,7 @@ impl PackWriter {
     pub fn read_back(&mut self, position: usize) -> io::Result<Vec<u8>> {
         let entry = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
         self.out.flush()?;
-        Ok(self.deltas.read(self.out.get_ref(), entry.offset)?.1)
+        Ok(self.deltas.read(self.out.inner.get_ref(), entry.offset)?.1)
     }
 
     /// Writes the trailer and the index, then fsyncs pack and index.
@@ -268,22 +255,13 @@ impl PackWriter {
     /// # Errors
     /// Fails on I/O errors or if the object count differs from the declared count.
     pub fn close(mut self) -> io::Result<WrittenPack> {
-        if self.entries.len() != self.announced as usize {
-            let why = format!(
-                "pack header declares {} objects, but {} were added",
-                self.announced,
-                self.entries.len()
-            );
+        let (announced, added) = (self.announced, self.entries.len());
+        if added != announced as usize {
+            let why = format!("pack header declares {announced} objects, but {added} were added");
             return Err(io::Error::other(why));
         }
-        let hash = std::mem::replace(&mut self.hash, gix::hash::hasher(gix::hash::Kind::Sha1));
-        let checksum = hash.try_finalize().map_err(io::Error::other)?;
-        self.out.write_all(checksum.as_slice())?;
-        let bytes = self.offset + 20;
-        let file = self
-            .out
-            .into_inner()
-            .map_err(io::IntoInnerError::into_error)?;
+        let (out, checksum) = write_trailer(self.out)?;
+        let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         self.entries.sort_unstable_by_key(|e| e.id);
         Ok(WrittenPack {
             file,
@@ -291,7 +269,7 @@ impl PackWriter {
             checksum,
             entries: self.entries,
             deltas: self.deltas,
-            bytes,
+            bytes: self.offset + 20,
         })
     }
 }
@@ -301,18 +279,12 @@ impl WrittenPack {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn read(&self, id: &Oid) -> io::Result<Option<(ObjectKind, Vec<u8>)>> {
+    pub fn read(&self, id: &Oid) -> io::Result<Option<GitObject>> {
         let Ok(at) = self.entries.binary_search_by_key(id, |e| e.id) else {
             return Ok(None);
         };
-        let offset = self.entries.get(at).map_or(0, |e| e.offset);
-        self.deltas.read(&self.file, offset).map(Some)
-    }
-
-    /// Whether an object is in the pack.
-    #[must_use]
-    pub fn contains(&self, id: &Oid) -> bool {
-        self.entries.binary_search_by_key(id, |e| e.id).is_ok()
+        let (kind, data) = self.deltas.read(&self.file, self.entries[at].offset)?;
+        Ok(Some(GitObject::new(kind, data)))
     }
 
     /// Writes the index, then fsyncs pack and index concurrently so the file system can use a
@@ -326,9 +298,8 @@ impl WrittenPack {
         std::thread::scope(|s| {
             let other = s.spawn(|| index.sync_all());
             let own = self.file.sync_all();
-            let other = other
-                .join()
-                .unwrap_or_else(|_| Err(io::Error::other("the pack index sync thread panicked")));
+            let panicked = |_| io::Error::other("the pack index sync thread panicked");
+            let other = other.join().map_err(panicked).flatten();
             own.and(other)
         })?;
         Ok(SyncedPack {
@@ -372,11 +343,8 @@ impl SyncedPack {
         });
         if done.is_err() && !known {
             for path in [idx, pack] {
-                match fs::remove_file(&path) {
-                    Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                        tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
-                    }
-                    _ => {}
+                if let Err(e) = remove(&path) {
+                    tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
                 }
             }
         }
@@ -405,30 +373,10 @@ impl Read for PackOffsetReader<'_> {
 pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectKind, u64, u64)> {
     let mut head = [0; 16];
     let n = PackOffsetReader { file, at: offset }.read(&mut head)?;
-    let mut bytes = head.iter().take(n).copied().zip(1u64..);
-    let short = || io::Error::other("truncated pack entry header");
-    let (first, mut used) = bytes.next().ok_or_else(short)?;
-    let kind = match (first >> 4) & 7 {
-        1 => ObjectKind::Commit,
-        2 => ObjectKind::Tree,
-        3 => ObjectKind::Blob,
-        4 => ObjectKind::Tag,
-        _ => {
-            return Err(io::Error::other(
-                "pack entry is a delta or has an unknown type",
-            ));
-        }
-    };
-    let mut size = u64::from(first & 15);
-    let (mut shift, mut more) = (4, first & 0x80 != 0);
-    while more {
-        let (b, n) = bytes.next().ok_or_else(short)?;
-        size |= u64::from(b & 0x7f) << shift;
-        shift += 7;
-        more = b & 0x80 != 0;
-        used = n;
-    }
-    Ok((kind, size, offset + used))
+    let entry = Entry::from_bytes(&head[..n], offset, Sha1).map_err(io::Error::other)?;
+    let is_delta = || io::Error::other("pack entry is a delta or has an unknown type");
+    let kind = entry.header.as_kind().ok_or_else(is_delta)?;
+    Ok((kind, entry.decompressed_size, entry.data_offset))
 }
 
 /// Reads an object from a pack.
@@ -437,21 +385,20 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
 /// Fails on I/O errors or if the entry is corrupt or a delta.
 pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
     let (kind, size, at) = read_entry_header(file, offset)?;
-    let mut data = Vec::with_capacity(usize::try_from(size).map_err(io::Error::other)?);
+    // A damaged header can name a size for which an allocation would abort the process.
+    let mut data = Vec::new();
+    data.try_reserve_exact(usize::try_from(size).map_err(io::Error::other)?)?;
     inflate(file, at, &mut data)?;
     if data.len() as u64 != size {
-        return Err(io::Error::other(
-            "object size differs from the pack entry header",
-        ));
+        let why = "object size differs from the pack entry header";
+        return Err(io::Error::other(why));
     }
     Ok((kind, data))
 }
 
 fn inflate(file: &File, at: u64, out: &mut Vec<u8>) -> io::Result<()> {
     let from = io::BufReader::new(PackOffsetReader { file, at });
-    flate2::bufread::ZlibDecoder::new(from)
-        .read_to_end(out)
-        .map(drop)
+    ZlibDecoder::new(from).read_to_end(out).map(drop)
 }
 
 /// Removes crash leftovers: everything under `incoming`, temporary files, packs without an index,
@@ -479,11 +426,8 @@ pub fn sweep(incoming: &Path, pack_dir: &Path) -> io::Result<()> {
             p.extension().is_some_and(|x| x == own) && !p.with_extension(other).exists()
         };
         let lone = without("pack", "idx") || without("idx", "pack") || without("rev", "pack");
-        let temporary = p
-            .file_name()
-            .map(std::ffi::OsStr::to_string_lossy)
-            .is_some_and(|n| n.starts_with("tmp_") || n.starts_with(".tmp-"));
-        if lone || temporary {
+        let name = p.file_name().unwrap_or_default().to_string_lossy();
+        if lone || name.starts_with("tmp_") || name.starts_with(".tmp-") {
             remove(&p)?;
         }
     }
@@ -492,10 +436,7 @@ pub fn sweep(incoming: &Path, pack_dir: &Path) -> io::Result<()> {
 
 /// Removes a file if present. An orphaned git process may be cleaning up concurrently.
 fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    ignore_not_found(fs::remove_file(path))
 }
 
 /// Encodes `objects` as an in-memory pack.
@@ -504,55 +445,68 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Fails if the object count exceeds the limit of the pack format.
 pub fn encode(objects: &[(Oid, GitObject)]) -> io::Result<Vec<u8>> {
     let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
-    let mut out = b"PACK\0\0\0\x02".to_vec();
-    out.extend_from_slice(&count.to_be_bytes());
-    let mut z = Compress::new(Compression::new(1), true);
-    for (_, o) in objects {
-        write_entry_header(o.kind, o.data.len() as u64, &mut out);
-        z.reset();
-        deflate(&mut z, &o.data, &mut out)?;
+    let (mut out, mut encoder) = (encode_header(count).to_vec(), EntryEncoder::new());
+    for (_, object) in objects {
+        encoder.append(whole_header(object.kind), &object.data, &mut out)?;
     }
-    let mut hash = gix::hash::hasher(gix::hash::Kind::Sha1);
-    hash.update(&out);
-    let sum = hash.try_finalize().map_err(io::Error::other)?;
-    out.extend_from_slice(sum.as_slice());
+    out.extend_from_slice(checksum(&out)?.as_slice());
     Ok(out)
 }
 
-/// Appends the type and size header of a pack entry.
-pub fn write_entry_header(kind: ObjectKind, size: u64, out: &mut Vec<u8>) {
-    let code: u8 = match kind {
-        ObjectKind::Commit => 1,
-        ObjectKind::Tree => 2,
-        ObjectKind::Blob => 3,
-        ObjectKind::Tag => 4,
-    };
-    write_type_and_size(code, size, out);
+/// Returns the first bytes of a pack of `count` objects.
+pub(super) fn encode_header(count: u32) -> [u8; 12] {
+    gix_pack::data::header::encode(Version::V2, count)
 }
 
-fn write_type_and_size(code: u8, size: u64, out: &mut Vec<u8>) {
-    let low = |n: u64, mask: u64| u8::try_from(n & mask).unwrap_or(0);
-    let mut byte = (code << 4) | low(size, 0x0f);
-    let mut rest = size >> 4;
-    while rest > 0 {
-        out.push(byte | 0x80);
-        byte = low(rest, 0x7f);
-        rest >>= 7;
+/// Returns the header of an entry that is not a delta.
+pub(super) fn whole_header(kind: ObjectKind) -> Header {
+    match kind {
+        ObjectKind::Commit => Header::Commit,
+        ObjectKind::Tree => Header::Tree,
+        ObjectKind::Blob => Header::Blob,
+        ObjectKind::Tag => Header::Tag,
     }
-    out.push(byte);
 }
 
-pub(super) fn deflate(z: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-    let start = z.total_in();
-    loop {
-        let done = usize::try_from(z.total_in() - start).map_err(io::Error::other)?;
-        let rest = data.get(done..).unwrap_or_default();
-        out.reserve((rest.len() / 2).max(256));
-        let status = z
-            .compress_vec(rest, out, FlushCompress::Finish)
-            .map_err(io::Error::other)?;
-        if status == Status::StreamEnd {
-            return Ok(());
+/// Returns the hash that follows `bytes` at the end of a pack or an index.
+pub(super) fn checksum(bytes: &[u8]) -> io::Result<Oid> {
+    let mut hasher = gix::hash::hasher(Sha1);
+    hasher.update(bytes);
+    hasher.try_finalize().map_err(io::Error::other)
+}
+
+/// Ends a pack with the checksum of all that was written.
+pub(super) fn write_trailer<W: Write>(mut out: HashingWriter<W>) -> io::Result<(W, Oid)> {
+    let checksum = out.hash.try_finalize().map_err(io::Error::other)?;
+    out.inner.write_all(checksum.as_slice())?;
+    Ok((out.inner, checksum))
+}
+
+/// Encodes the entries of a pack. The state of zlib is large, so all entries share one.
+pub(super) struct EntryEncoder(Compress);
+
+impl EntryEncoder {
+    pub(super) fn new() -> Self {
+        Self(Compress::new(Compression::new(1), true))
+    }
+
+    /// Appends the header and the zlib stream of an entry.
+    pub(super) fn append(
+        &mut self,
+        header: Header,
+        data: &[u8],
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        header.write_to(data.len() as u64, out)?;
+        self.0.reset();
+        loop {
+            let done = usize::try_from(self.0.total_in()).map_err(io::Error::other)?;
+            let rest = data.get(done..).unwrap_or_default();
+            out.reserve((rest.len() / 2).max(256));
+            let status = self.0.compress_vec(rest, out, FlushCompress::Finish);
+            if status.map_err(io::Error::other)? == Status::StreamEnd {
+                return Ok(());
+            }
         }
     }
 }
@@ -562,13 +516,10 @@ fn write_index(path: &Path, entries: &[PackIndexEntry], pack: &Oid) -> io::Resul
     let mut b = Vec::with_capacity(1032 + entries.len() * 28 + 40);
     b.extend_from_slice(b"\xfftOc\0\0\0\x02");
     // Fan-out table: cumulative object count by the first byte of the id.
-    let mut seen = 0u32;
-    let mut rest = entries.iter().peekable();
-    for first in 0..=255u8 {
-        while rest.next_if(|e| e.id.first_byte() <= first).is_some() {
-            seen += 1;
-        }
-        b.extend_from_slice(&seen.to_be_bytes());
+    for first in 0..=u8::MAX {
+        let count = entries.partition_point(|e| e.id.first_byte() <= first);
+        let count = u32::try_from(count).map_err(io::Error::other)?;
+        b.extend_from_slice(&count.to_be_bytes());
     }
     for e in entries.iter() {
         b.extend_from_slice(e.id.as_slice());
@@ -590,9 +541,7 @@ fn write_index(path: &Path, entries: &[PackIndexEntry], pack: &Oid) -> io::Resul
         b.extend_from_slice(&o.to_be_bytes());
     }
     b.extend_from_slice(pack.as_slice());
-    let mut h = gix::hash::hasher(gix::hash::Kind::Sha1);
-    h.update(&b);
-    b.extend_from_slice(h.try_finalize().map_err(io::Error::other)?.as_slice());
+    b.extend_from_slice(checksum(&b)?.as_slice());
     let mut f = File::create(path)?;
     f.write_all(&b)?;
     Ok(f)
@@ -669,5 +618,16 @@ mod tests {
         sweep(&repo.incoming_dir(), &repo.pack_dir()).unwrap();
         assert!(!lone.exists());
         assert_eq!(fs::read_dir(repo.incoming_dir()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn damaged_size_of_an_entry_is_an_error() {
+        // The first header names an exbibyte, and the second overflows 64 bits.
+        for continued_bytes in [7, 12] {
+            let mut file = tempfile::tempfile().unwrap();
+            let header = [&[0xbf][..], &vec![0xff; continued_bytes], &[0x7f]].concat();
+            file.write_all(&header).unwrap();
+            assert!(read_entry(&file, 0).is_err());
+        }
     }
 }

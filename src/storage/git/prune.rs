@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::MutexGuard;
 
-use super::gc::install;
-use super::repack::{discard_partial_packs, git, run_at_low_priority, stdout_or_error};
+use super::gc::{install_packs, pack_objects};
+use super::repack::{git, run_at_low_priority, stdout_or_error};
 use super::repo::{BareRepo, PrunePermit};
 use crate::base::durable;
 use crate::base::id::Oid;
+use crate::base::io_error::ignore_not_found;
 
 const INTENT_FILE: &str = "pruning";
 /// git groups objects for its delta search by the last bytes of their names.
@@ -42,11 +43,8 @@ impl ObjectList {
         let format = "--batch-check=%(objectsize:disk) %(rest)";
         let out = self.feed(git(repo.path()).args(["cat-file", "--buffer", format]))?;
         let size = |line: &str| {
-            line.split_once(' ')
-                .filter(|it| it.1 != "missing")?
-                .0
-                .parse::<u64>()
-                .ok()
+            let (size, _) = line.split_once(' ').filter(|it| it.1 != "missing")?;
+            size.parse::<u64>().ok()
         };
         Ok(out.lines().filter_map(size).sum())
     }
@@ -59,7 +57,7 @@ impl ObjectList {
             let writer = scope.spawn(move || input.write_all(&self.0));
             let out = stdout_or_error(child.wait_with_output()?)?;
             writer.join().map_err(|_| io::ErrorKind::BrokenPipe)??;
-            Ok(String::from_utf8_lossy(&out).into_owned())
+            Ok(out)
         })
     }
 }
@@ -90,30 +88,13 @@ impl KeptPacks {
         in_background: bool,
     ) -> io::Result<()> {
         let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
-        let pack = || {
-            objects.feed(
-                git(repo.path())
-                    .args([
-                        "-c",
-                        "pack.windowMemory=64m",
-                        "-c",
-                        "pack.deltaCacheSize=64m",
-                    ])
-                    .args(["-c", "core.bigFileThreshold=16m"])
-                    .args(["pack-objects", "-q", "--non-empty", "--delta-base-offset"])
-                    .arg(scratch.path().join("pack")),
-            )
-        };
-        let hashes = match in_background {
+        let pack = || objects.feed(&mut pack_objects(repo, scratch.path(), &[]));
+        let output = match in_background {
             true => run_at_low_priority(pack)?,
             false => pack(),
         };
-        let hashes = hashes.inspect_err(|_| discard_partial_packs(repo.path()))?;
-        for name in hashes.split_whitespace().map(|hash| format!("pack-{hash}")) {
-            let (from, to) = (scratch.path().join(&name), repo.pack_dir().join(&name));
-            self.0.insert(install(&from, &to)?);
-        }
-        durable::sync_dir(&repo.pack_dir())
+        self.0.extend(install_packs(repo, scratch.path(), output)?);
+        Ok(())
     }
 
     /// Deletes all other packs and all loose objects. `shallow` lists the kept commits that lose a
@@ -159,18 +140,14 @@ pub(super) fn finish(repo: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         list => list?,
     };
-    let mut files: Vec<PathBuf> = list
-        .lines()
-        .map(|it| repo.join("objects").join(it))
-        .collect();
+    let objects = repo.join("objects");
+    let mut files: Vec<PathBuf> = list.lines().map(|it| objects.join(it)).collect();
     // Readers find a pack through its index.
     files.sort_by_key(|file| file.extension().is_none_or(|it| it != "idx"));
     let mut dirs = BTreeSet::new();
     for file in &files {
-        match fs::remove_file(file) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => dirs.extend(file.parent().filter(|dir| dir.exists())),
-        }
+        ignore_not_found(fs::remove_file(file))?;
+        dirs.extend(file.parent().filter(|dir| dir.exists()));
     }
     dirs.into_iter().try_for_each(durable::sync_dir)?;
     fs::remove_file(intent)?;

@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::repo::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
+use crate::base::io_error::ignore_not_found;
 use crate::base::sync::lock;
 
 /// A higher pack count triggers a repack.
@@ -66,8 +67,12 @@ pub fn count_packs(repo: &Path) -> io::Result<usize> {
 }
 
 pub(super) fn list_indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    list_indexes_in(&repo.join("objects/pack"))
+}
+
+fn list_indexes_in(dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let mut out = BTreeSet::new();
-    for e in fs::read_dir(repo.join("objects/pack"))? {
+    for e in fs::read_dir(dir)? {
         let p = e?.path();
         if p.extension().is_some_and(|x| x == "idx") {
             out.insert(p);
@@ -130,13 +135,13 @@ pub(super) fn git(repo: &Path) -> Command {
 }
 
 /// Runs git and returns stdout.
-pub(super) fn run(command: &mut Command) -> io::Result<Vec<u8>> {
+pub(super) fn run(command: &mut Command) -> io::Result<String> {
     stdout_or_error(command.output()?)
 }
 
-pub(super) fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
+pub(super) fn stdout_or_error(out: Output) -> io::Result<String> {
     if out.status.success() {
-        return Ok(out.stdout);
+        return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&out.stderr).trim().to_owned();
     Err(io::Error::other(format!("git: {said}")))
@@ -147,10 +152,7 @@ pub(super) fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
 fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Result<Option<Output>> {
     while child.try_wait()?.is_none() {
         if !should_continue() {
-            let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-            if let Some(group) = group {
-                kill_process_group(group, Signal::TERM)?;
-            }
+            kill_process_group(Pid::from_child(&child), Signal::TERM)?;
             child.wait()?;
             return Ok(None);
         }
@@ -161,10 +163,8 @@ fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Resul
 
 /// Removes what a failed `pack-objects` has written. On a full disk, that is all the free space.
 pub(super) fn discard_partial_packs(path: &Path) {
-    let entries = fs::read_dir(path.join("objects/pack"))
-        .into_iter()
-        .flatten();
-    for entry in entries.flatten() {
+    let entries = fs::read_dir(path.join("objects/pack"));
+    for entry in entries.into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with("tmp_") {
             // The next start removes what stays.
             let _ = fs::remove_file(entry.path());
@@ -202,13 +202,11 @@ fn merge_packs(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>
     git.stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = git.process_group(0).spawn()?;
     let pid = child.id();
-    match wait_while(child, should_continue)? {
-        Some(out) => drop(stdout_or_error(out).inspect_err(|_| discard_partial_packs(path))?),
-        None => {
-            remove_temp_files(path, pid)?;
-            return Ok(None);
-        }
-    }
+    let Some(output) = wait_while(child, should_continue)? else {
+        remove_temp_files(path, pid)?;
+        return Ok(None);
+    };
+    stdout_or_error(output).inspect_err(|_| discard_partial_packs(path))?;
     durable::sync_dir(&path.join("objects/pack"))?;
     let new = list_indexes(path)?.difference(&before).cloned().collect();
     redundant_packs(before, &new).map(Some)
@@ -219,10 +217,8 @@ pub(super) fn redundant_packs(
     old: BTreeSet<PathBuf>,
     new: &BTreeSet<PathBuf>,
 ) -> io::Result<Vec<PathBuf>> {
-    let mut larger = Vec::new();
-    for p in new {
-        larger.push(open_index(p)?);
-    }
+    let larger = new.iter().map(|path| open_index(path));
+    let larger = larger.collect::<io::Result<Vec<_>>>()?;
     let mut out = Vec::new();
     for p in old {
         if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) {
@@ -241,12 +237,9 @@ pub fn find_in_packs(dir: &Path, ids: &HashSet<Oid>) -> io::Result<Vec<Oid>> {
     if ids.is_empty() || !dir.exists() {
         return Ok(found);
     }
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|it| it == "idx") {
-            let index = open_index(&path)?;
-            found.extend(ids.iter().filter(|id| index.lookup(id).is_some()));
-        }
+    for path in list_indexes_in(dir)? {
+        let index = open_index(&path)?;
+        found.extend(ids.iter().filter(|id| index.lookup(id).is_some()));
     }
     Ok(found)
 }
@@ -254,10 +247,7 @@ pub fn find_in_packs(dir: &Path, ids: &HashSet<Oid>) -> io::Result<Vec<Oid>> {
 /// Removes a pack, index first, because readers find packs through the index.
 pub(super) fn remove(index: &Path) -> io::Result<()> {
     for ext in ["idx", "rev", "pack"] {
-        match fs::remove_file(index.with_extension(ext)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        ignore_not_found(fs::remove_file(index.with_extension(ext)))?;
     }
     Ok(())
 }

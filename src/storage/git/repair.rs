@@ -11,6 +11,9 @@ use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use gix::hash::Kind::Sha1;
+use gix_pack::Bundle;
+use gix_pack::cache::lru::MemoryCappedHashmap;
+use gix_pack::cache::{DecodeEntry, Never};
 
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 use super::pack::PackWriter;
@@ -53,10 +56,8 @@ impl DamageAlarm {
     ) -> Option<T> {
         let listener = self.listener.get()?;
         let mut state = lock(&self.state);
-        if state
-            .failed_at
-            .is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
-        {
+        let is_recent = |at: Instant| at.elapsed() < FAILURE_PAUSE;
+        if state.failed_at.is_some_and(is_recent) {
             return None;
         }
         state.unreadable.push(*id);
@@ -92,10 +93,8 @@ impl BareRepo {
         let mut writer = PackWriter::create(&self.incoming_dir(), 2)?;
         let id = writer.add(ObjectKind::Blob, data)?;
         // As in `repair_pack`, the pack must not get the name of the damaged one.
-        writer.add(
-            ObjectKind::Blob,
-            format!("spares {id} at {}\n", clock::now_ms()).as_bytes(),
-        )?;
+        let note = format!("spares {id} at {}\n", clock::now_ms());
+        writer.add(ObjectKind::Blob, note.as_bytes())?;
         self.install(writer.finish()?)?;
         lock(&self.damage.state).failed_at = None;
         Ok(())
@@ -146,9 +145,8 @@ fn has_checksum(path: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> {
     }
     let mut stored = [0; 20];
     file.read_exact(&mut stored)?;
-    Ok(hasher
-        .try_finalize()
-        .is_ok_and(|sum| sum.as_slice() == stored))
+    let computed = hasher.try_finalize();
+    Ok(computed.is_ok_and(|sum| sum.as_slice() == stored))
 }
 
 /// Returns whether a pack or its index is damaged. `pause` gets the number of bytes after each read.
@@ -173,26 +171,21 @@ pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> 
 fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
     let read = |path: &PathBuf| {
         let index = open_index(path).ok().filter(|it| it.lookup(id).is_some())?;
-        let is_intact = !is_damaged(path, &mut |_| ()).ok()?;
-        let pack = is_intact
-            .then(|| gix_pack::data::File::at(path.with_extension("pack"), Sha1))?
-            .ok()?;
-        let (bundle, mut data) = (gix_pack::Bundle { pack, index }, Vec::new());
-        let (inflate, cache) = (
-            &mut gix::zlib::Inflate::default(),
-            &mut gix_pack::cache::Never,
-        );
-        let (found, _) = bundle.find(id, &mut data, inflate, cache).ok()??;
-        Some(GitObject {
-            kind: found.kind,
-            data: found.data.to_vec().into(),
-        })
+        if is_damaged(path, &mut |_| ()).ok()? {
+            return None;
+        }
+        let pack = gix_pack::data::File::at(path.with_extension("pack"), Sha1).ok()?;
+        read_object(&Bundle { pack, index }, id, &mut Never)
     };
-    list_packs(repo)
-        .ok()?
-        .iter()
-        .filter(|it| *it != except)
-        .find_map(read)
+    let packs = list_packs(repo).ok()?;
+    packs.iter().filter(|it| *it != except).find_map(read)
+}
+
+/// Reads an object from one pack, without checking its hash.
+fn read_object(bundle: &Bundle, id: &Oid, cache: &mut dyn DecodeEntry) -> Option<GitObject> {
+    let (mut data, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
+    let (found, _) = bundle.find(id, &mut data, &mut inflate, cache).ok()??;
+    Some(GitObject::new(found.kind, found.data.to_vec()))
 }
 
 /// Replaces a damaged pack. `fetch` supplies the objects that the pack no longer yields.
@@ -224,48 +217,30 @@ pub fn repair_pack(
     entries.sort_unstable();
     // The pack is mapped into memory, where a bad sector would kill the process.
     let is_readable = has_checksum(&pack_path, &mut |_| ()).is_ok();
-    let pack = is_readable
-        .then(|| gix_pack::data::File::at(&pack_path, Sha1).ok())
-        .flatten();
-    let bundle = pack.map(|pack| gix_pack::Bundle { pack, index });
-    let mut cache = gix_pack::cache::lru::MemoryCappedHashmap::new(DELTA_CACHE_BYTES);
-    let mut salvage = |id: &Oid| {
-        let (mut data, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
-        let (found, _) = bundle
-            .as_ref()?
-            .find(id, &mut data, &mut inflate, &mut cache)
-            .ok()??;
-        Some(GitObject {
-            kind: found.kind,
-            data: found.data.to_vec().into(),
-        })
-    };
+    let pack = is_readable.then(|| gix_pack::data::File::at(&pack_path, Sha1));
+    let bundle = pack.and_then(Result::ok).map(|pack| Bundle { pack, index });
+    let mut cache = MemoryCappedHashmap::new(DELTA_CACHE_BYTES);
     let count = u32::try_from(entries.len() + 1).map_err(io::Error::other)?;
     let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
     for (_, id) in &entries {
         let is_right = |object: &GitObject| id_of(object.kind, &object.data) == *id;
-        let salvaged = catch_unwind(AssertUnwindSafe(|| salvage(id)))
-            .ok()
-            .flatten();
+        // gix trusts its files, and can panic on a damaged pack.
+        let salvage = AssertUnwindSafe(|| read_object(bundle.as_ref()?, id, &mut cache));
+        let salvaged = catch_unwind(salvage).ok().flatten();
         let spare = || find_in_other_packs(repo, index_path, id).filter(is_right);
+        let unreadable = |why: &str| io::Error::other(format!("object {id} is unreadable: {why}"));
         let object = match salvaged.filter(is_right).or_else(spare) {
             Some(object) => object,
-            None => fetch(id)
-                .and_then(|it| {
-                    Some(it)
-                        .filter(is_right)
-                        .ok_or_else(|| "wrong content".to_owned())
-                })
-                .map_err(|why| io::Error::other(format!("object {id} is unreadable: {why}")))?,
+            None => match fetch(id).map_err(|why| unreadable(&why))? {
+                object if is_right(&object) => object,
+                _ => return Err(unreadable("wrong content")),
+            },
         };
         writer.add_with_id(*id, object.kind, &object.data)?;
     }
     // A pack is named after its checksum. Without this blob, the new pack could get the old name.
-    let note = format!(
-        "replaces {:?} at {}\n",
-        index_path.file_stem().unwrap_or_default(),
-        clock::now_ns()
-    );
+    let old_name = index_path.file_stem().unwrap_or_default();
+    let note = format!("replaces {old_name:?} at {}\n", clock::now_ns());
     writer.add(ObjectKind::Blob, note.as_bytes())?;
     repo.install(writer.finish()?)?;
     repo.replace_packs(|| remove(index_path))?;

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use gix::odb::store::init::{Options, Slots};
 use gix_pack::Find;
+use gix_pack::cache::lru::MemoryCappedHashmap;
 
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
@@ -94,13 +95,6 @@ impl std::fmt::Debug for BareRepo {
         f.debug_struct("BareRepo")
             .field("path", &self.path)
             .finish_non_exhaustive()
-    }
-}
-
-fn store_error(at: &'static str) -> impl Fn(Box<dyn std::error::Error>) -> ObjectError {
-    move |e| ObjectError::Store {
-        at,
-        why: e.to_string(),
     }
 }
 
@@ -209,23 +203,15 @@ impl BareRepo {
         self.path.join("objects/pack")
     }
 
-    fn idle(&self) -> MutexGuard<'_, OdbHandlePool> {
-        lock(&self.idle)
-    }
-
     /// Returns the current scan generation and a pooled or new handle.
     fn acquire_handle(&self) -> (u64, OdbHandle) {
         let (generation, idle) = {
-            let mut idle = self.idle();
+            let mut idle = lock(&self.idle);
             (idle.generation, idle.handles.pop())
         };
         let made = || {
             let mut h = self.store.to_cache_arc();
-            h.set_pack_cache(|| {
-                Box::new(gix_pack::cache::lru::MemoryCappedHashmap::new(
-                    DELTA_CACHE_BYTES,
-                ))
-            });
+            h.set_pack_cache(|| Box::new(MemoryCappedHashmap::new(DELTA_CACHE_BYTES)));
             // A miss must not trigger a directory scan. `refresh` rescans explicitly.
             h.refresh_never();
             h
@@ -234,7 +220,7 @@ impl BareRepo {
     }
 
     fn release_handle(&self, (generation, h): (u64, OdbHandle)) {
-        let mut idle = self.idle();
+        let mut idle = lock(&self.idle);
         if idle.generation == generation {
             idle.handles.push(h);
         }
@@ -248,7 +234,7 @@ impl BareRepo {
         let mut unscanned = write_lock(&self.unscanned);
         let _known = h.contains(&miss);
         let old = {
-            let mut idle = self.idle();
+            let mut idle = lock(&self.idle);
             idle.generation += 1;
             std::mem::take(&mut idle.handles)
         };
@@ -304,7 +290,7 @@ impl BareRepo {
     /// Returns the scan generation. Blocks while packs are being replaced.
     fn scan_generation(&self) -> u64 {
         let _guard = self.replacing.read();
-        self.idle().generation
+        lock(&self.idle).generation
     }
 
     /// Runs a lookup in the packs. Retries if the lookup failed during a concurrent rescan.
@@ -358,24 +344,14 @@ impl BareRepo {
     }
 
     /// Caches an object that was read when [`Self::prune_count`] returned `prune_count`.
-    fn cache_object(
-        &self,
-        id: &Oid,
-        kind: ObjectKind,
-        data: Vec<u8>,
-        prune_count: u64,
-    ) -> GitObject {
-        let o = GitObject {
-            kind,
-            data: Arc::new(data),
-        };
-        if o.data.len() <= CACHED_OBJECT_BYTES_MAX
-            && let Ok(mut r) = self.recent.lock()
-            && prune_count == self.prune_count()
-        {
-            r.put(*id, o.clone(), o.data.len() + CACHE_ENTRY_OVERHEAD);
+    fn cache_object(&self, id: &Oid, object: &GitObject, prune_count: u64) {
+        if object.data.len() <= CACHED_OBJECT_BYTES_MAX {
+            let mut recent = lock(&self.recent);
+            if prune_count == self.prune_count() {
+                let bytes = object.data.len() + CACHE_ENTRY_OVERHEAD;
+                recent.put(*id, object.clone(), bytes);
+            }
         }
-        o
     }
 
     /// Returns the size of an object in bytes, reading only the header.
@@ -383,9 +359,7 @@ impl BareRepo {
     /// # Errors
     /// Fails if the object is missing or unreadable.
     pub fn size(&self, id: &Oid) -> Result<u64, ObjectError> {
-        if let Ok(r) = self.recent.lock()
-            && let Some(o) = r.peek(id)
-        {
+        if let Some(o) = lock(&self.recent).peek(id) {
             return Ok(o.data.len() as u64);
         }
         if let Some(o) = self.find_held(id) {
@@ -393,12 +367,12 @@ impl BareRepo {
         }
         if let Some((file, at)) = self.find_unscanned(id) {
             let (_, size, _) = read_entry_header(&file, at)
-                .map_err(|e| store_error("reading a header")(e.into()))?;
+                .map_err(|e| ObjectError::store("reading a header", e))?;
             return Ok(size);
         }
         let found = self.search_packs(|h| {
             let header = gix::odb::Header::try_header(h, id);
-            header.map_err(|e| store_error("reading a header")(e.to_string().into()))
+            header.map_err(|e| ObjectError::store("reading a header", e))
         })?;
         match found {
             Some(header) => Ok(header.size()),
@@ -425,8 +399,7 @@ impl BareRepo {
     /// Describes the objects passed to [`Self::hold`] and not yet written to a pack.
     #[must_use]
     pub fn held_backlog(&self) -> Option<HeldBacklog> {
-        let tail = read_lock(&self.tail);
-        tail.backlog()
+        read_lock(&self.tail).backlog()
     }
 
     /// Durably writes the held objects as a single pack.
@@ -435,22 +408,17 @@ impl BareRepo {
     /// Fails on I/O errors. The objects then remain held.
     pub fn flush_held(&self) -> io::Result<()> {
         let _guard = lock(&self.flushing);
-        let (batches, objects) = {
-            let tail = read_lock(&self.tail);
-            tail.snapshot()
-        };
+        let (batches, objects) = read_lock(&self.tail).snapshot();
         if batches == 0 {
             return Ok(());
         }
         self.flush(objects)?;
-        let mut tail = write_lock(&self.tail);
-        tail.mark_packed(batches);
+        write_lock(&self.tail).mark_packed(batches);
         Ok(())
     }
 
     fn find_held(&self, id: &Oid) -> Option<GitObject> {
-        let tail = read_lock(&self.tail);
-        tail.find(id).cloned()
+        read_lock(&self.tail).find(id).cloned()
     }
 
     /// Durably writes `objects` as a single pack.
@@ -461,22 +429,24 @@ impl BareRepo {
         if objects.is_empty() {
             return Ok(());
         }
-        let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
-        let mut w = PackWriter::create(&self.incoming_dir(), count)?;
-        for (id, o) in &objects {
-            w.add_with_id(*id, o.kind, &o.data)?;
-        }
-        let synced = w.finish()?;
-        self.install(synced)?;
-        if let Ok(mut recent) = self.recent.lock() {
-            for (id, o) in objects {
-                if o.data.len() <= CACHED_OBJECT_BYTES_MAX {
-                    let bytes = o.data.len() + CACHE_ENTRY_OVERHEAD;
-                    recent.put(id, o, bytes);
-                }
+        self.write_pack(&objects)?;
+        let mut recent = lock(&self.recent);
+        for (id, o) in objects {
+            if o.data.len() <= CACHED_OBJECT_BYTES_MAX {
+                let bytes = o.data.len() + CACHE_ENTRY_OVERHEAD;
+                recent.put(id, o, bytes);
             }
         }
         Ok(())
+    }
+
+    fn write_pack(&self, objects: &[(Oid, GitObject)]) -> io::Result<()> {
+        let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
+        let mut writer = PackWriter::create(&self.incoming_dir(), count)?;
+        for (id, object) in objects {
+            writer.add_with_id(*id, object.kind, &object.data)?;
+        }
+        self.install(writer.finish()?)
     }
 
     /// Returns whether an object is a blob, if possible without reading the object.
@@ -488,20 +458,9 @@ impl BareRepo {
             None => self.get(id, ObjectKind::Blob).is_ok(),
         })
     }
-}
 
-fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if path.exists() {
-        return Ok(());
-    }
-    durable::replace(path, bytes, 0o666)
-}
-
-impl BareRepo {
     fn read_object(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
-        if let Ok(mut r) = self.recent.lock()
-            && let Some(o) = r.get(id)
-        {
+        if let Some(o) = lock(&self.recent).get(id) {
             return Ok(Some(o.clone()));
         }
         if let Some(o) = self.find_held(id) {
@@ -514,24 +473,35 @@ impl BareRepo {
             };
         }
         let prune_count = self.prune_count();
-        if let Some((file, at)) = self.find_unscanned(id) {
-            let (kind, data) =
-                read_entry(&file, at).map_err(|e| store_error("reading an object")(e.into()))?;
-            return Ok(Some(self.cache_object(id, kind, data, prune_count)));
-        }
-        let mut buf = Vec::new();
-        let found = self.search_packs(|h| {
-            buf.clear();
-            match Find::try_find(h, id, &mut buf) {
-                Ok(f) => Ok(f.map(|(d, _)| d.kind)),
-                Err(e) => Err(store_error("reading an object")(e.to_string().into())),
-            }
-        })?;
-        let Some(kind) = found else {
+        let Some((kind, data)) = self.read_packed(id)? else {
             return self.check_missing(id).map(|()| None);
         };
-        Ok(Some(self.cache_object(id, kind, buf, prune_count)))
+        let object = GitObject::new(kind, data);
+        self.cache_object(id, &object, prune_count);
+        Ok(Some(object))
     }
+
+    fn read_packed(&self, id: &Oid) -> Result<Option<(ObjectKind, Vec<u8>)>, ObjectError> {
+        const AT: &str = "reading an object";
+        if let Some((file, at)) = self.find_unscanned(id) {
+            let entry = read_entry(&file, at);
+            return entry.map(Some).map_err(|e| ObjectError::store(AT, e));
+        }
+        let mut data = Vec::new();
+        let kind = self.search_packs(|h| {
+            data.clear();
+            let found = Find::try_find(h, id, &mut data).map_err(|e| ObjectError::store(AT, e))?;
+            Ok(found.map(|(object, _)| object.kind))
+        })?;
+        Ok(kind.map(|kind| (kind, data)))
+    }
+}
+
+fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if path.exists() {
+        return Ok(());
+    }
+    durable::replace(path, bytes, 0o666)
 }
 
 impl ObjectStore for BareRepo {
@@ -552,18 +522,15 @@ impl ObjectStore for BareRepo {
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
         let id = super::objects::id_of(kind, &data);
-        if self.has(&id)? {
-            return Ok(id);
+        if !self.has(&id)? {
+            let written = self.write_pack(&[(id, GitObject::new(kind, data))]);
+            written.map_err(|e| ObjectError::store("writing an object", e))?;
         }
-        let fail = |e: io::Error| store_error("writing an object")(e.into());
-        let mut w = PackWriter::create(&self.incoming_dir(), 1).map_err(fail)?;
-        w.add_with_id(id, kind, &data).map_err(fail)?;
-        self.install(w.finish().map_err(fail)?).map_err(fail)?;
         Ok(id)
     }
 
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
-        if self.recent.lock().is_ok_and(|r| r.contains(id)) {
+        if lock(&self.recent).contains(id) {
             return Ok(true);
         }
         if self.find_held(id).is_some() || self.find_unscanned(id).is_some() {

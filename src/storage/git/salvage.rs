@@ -14,15 +14,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use flate2::bufread::ZlibDecoder;
+use gix_pack::data::Entry;
+use gix_pack::data::entry::Header;
 
 use super::objects::{GitObject, ObjectError, ObjectKind, id_of};
-use super::pack::PackOffsetReader;
+use super::pack::{self, PackOffsetReader, delta};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::id::Oid;
-use crate::base::limit::OBJECT_BYTES_MAX;
 use crate::base::sync::lock;
 
-const PACK_HEADER_BYTES: u64 = 12;
 /// git writes no longer chain of deltas.
 const DELTA_DEPTH_MAX: usize = 4096;
 /// Memory for delta bases.
@@ -45,97 +45,17 @@ struct SalvagedPack {
     offsets: Vec<(Oid, u64)>,
 }
 
-/// How the data of a pack entry becomes an object.
-enum PackEntryForm {
-    Whole(ObjectKind),
-    DeltaToOffset(u64),
-    DeltaToId(Oid),
-}
-
-fn read_byte(from: &mut impl Read) -> Option<u8> {
-    let mut byte = [0];
-    from.read_exact(&mut byte).ok().map(|()| byte[0])
-}
-
-/// Reads a number of seven bits a byte, lowest bits first.
-fn read_size(from: &mut impl Read) -> Option<u64> {
-    let mut size = 0;
-    for shift in (0..56).step_by(7) {
-        let byte = read_byte(from)?;
-        size |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(size);
-        }
-    }
-    None
-}
-
-/// Reads the distance from a delta back to its base.
-fn read_distance(from: &mut impl Read) -> Option<u64> {
-    let mut byte = read_byte(from)?;
-    let mut distance = u64::from(byte & 0x7f);
-    while byte & 0x80 != 0 {
-        byte = read_byte(from)?;
-        distance = distance.checked_add(1)?.checked_mul(128)? | u64::from(byte & 0x7f);
-    }
-    Some(distance)
-}
-
-/// Returns the form and the inflated data of a pack entry, and the offset of the next entry.
-fn read_pack_entry(file: &File, at: u64) -> Option<(PackEntryForm, Vec<u8>, u64)> {
+/// Returns the header and the inflated data of a pack entry, and the offset of the next entry.
+fn read_pack_entry(file: &File, at: u64) -> Option<(Header, Vec<u8>, u64)> {
     let mut from = BufReader::new(PackOffsetReader { file, at });
-    let first = read_byte(&mut from)?;
-    let mut size = u64::from(first & 15);
-    if first & 0x80 != 0 {
-        size |= read_size(&mut from)? << 4;
-    }
-    let form = match (first >> 4) & 7 {
-        1 => PackEntryForm::Whole(ObjectKind::Commit),
-        2 => PackEntryForm::Whole(ObjectKind::Tree),
-        3 => PackEntryForm::Whole(ObjectKind::Blob),
-        4 => PackEntryForm::Whole(ObjectKind::Tag),
-        6 => PackEntryForm::DeltaToOffset(at.checked_sub(read_distance(&mut from)?)?),
-        7 => {
-            let mut id = [0; 20];
-            from.read_exact(&mut id).ok()?;
-            PackEntryForm::DeltaToId(id.into())
-        }
-        _ => return None,
-    };
+    let entry = Entry::from_read(&mut from, at, 20).ok()?;
+    let size = entry.decompressed_size;
     // A damaged size must not decide how much memory is reserved.
     let mut data = Vec::new();
-    let mut inflated = ZlibDecoder::new(&mut from).take(size + 1);
+    let mut inflated = ZlibDecoder::new(&mut from).take(size.saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
     let next = from.get_ref().at - from.buffer().len() as u64;
-    (data.len() as u64 == size).then_some((form, data, next))
-}
-
-fn apply_delta(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
-    let (base_len, len) = (read_size(&mut delta)?, read_size(&mut delta)?);
-    if base_len != base.len() as u64 || len > OBJECT_BYTES_MAX {
-        return None;
-    }
-    let mut result = Vec::new();
-    while let Some(command) = read_byte(&mut delta).filter(|_| result.len() as u64 <= len) {
-        if command & 0x80 == 0 {
-            result.extend_from_slice(delta.split_off(..usize::from(command))?);
-            continue;
-        }
-        // Each low bit of a copy command announces one byte of the offset or of the length.
-        let mut fields = [0; 8];
-        for (bit, field) in fields.iter_mut().enumerate().take(7) {
-            if command & (1 << bit) != 0 {
-                *field = read_byte(&mut delta)?;
-            }
-        }
-        let offset = u32::from_le_bytes(*fields.first_chunk()?) as usize;
-        let count = match u32::from_le_bytes(*fields.last_chunk()?) {
-            0 => 1 << 16,
-            count => count as usize,
-        };
-        result.extend_from_slice(base.get(offset..)?.get(..count)?);
-    }
-    (result.len() as u64 == len).then_some(result)
+    (data.len() as u64 == size).then_some((entry.header, data, next))
 }
 
 /// Parses an index of version 2, without checking the checksum.
@@ -160,11 +80,8 @@ fn parse_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
 }
 
 fn is_intact_index(index: &[u8]) -> bool {
-    index.split_last_chunk::<20>().is_some_and(|(body, sum)| {
-        let mut hasher = gix::hash::hasher(gix::hash::Kind::Sha1);
-        hasher.update(body);
-        hasher.try_finalize().is_ok_and(|it| it == Oid::from(*sum))
-    })
+    let parts = index.split_last_chunk::<20>();
+    parts.is_some_and(|(body, sum)| pack::checksum(body).is_ok_and(|it| it == Oid::from(*sum)))
 }
 
 fn read_loose(path: &Path) -> Option<GitObject> {
@@ -173,8 +90,7 @@ fn read_loose(path: &Path) -> Option<GitObject> {
     inflated.read_to_end(&mut bytes).ok()?;
     let kind = ObjectKind::from_bytes(bytes.split(|byte| *byte == b' ').next()?).ok()?;
     bytes.drain(..=bytes.iter().position(|byte| *byte == 0)?);
-    let data = bytes.into();
-    Some(GitObject { kind, data })
+    Some(GitObject::new(kind, bytes))
 }
 
 impl SalvagedPack {
@@ -231,7 +147,7 @@ impl ObjectSalvager {
 
     /// Adds the objects up to the first damaged entry of a pack to its offsets.
     fn rebuild_index(&self, pack: &mut SalvagedPack) {
-        let (mut unnamed, mut at) = (Vec::new(), PACK_HEADER_BYTES);
+        let (mut unnamed, mut at) = (Vec::new(), pack::HEADER_BYTES);
         while let Some((_, _, next)) = read_pack_entry(&pack.file, at) {
             unnamed.push(std::mem::replace(&mut at, next));
         }
@@ -255,8 +171,7 @@ impl ObjectSalvager {
     /// Reads the object at an offset, without checking its hash.
     fn read_packed(&self, pack: &SalvagedPack, mut at: u64) -> Option<GitObject> {
         let remember = |at, kind, data: Vec<u8>| {
-            let (weight, data) = (data.len() + 128, data.into());
-            let object = GitObject { kind, data };
+            let (weight, object) = (data.len() + 128, GitObject::new(kind, data));
             lock(&self.cache).put((pack.number, at), object.clone(), weight);
             object
         };
@@ -265,17 +180,19 @@ impl ObjectSalvager {
             if let Some(cached) = lock(&self.cache).get(&(pack.number, at)) {
                 break cached.clone();
             }
-            let (form, data, _) = read_pack_entry(&pack.file, at)?;
-            let base = match form {
-                PackEntryForm::Whole(kind) => break remember(at, kind, data),
-                _ if deltas.len() == DELTA_DEPTH_MAX => return None,
-                PackEntryForm::DeltaToOffset(base) => base,
-                PackEntryForm::DeltaToId(base) => pack.offsets_of(base).next()?,
+            let (header, data, _) = read_pack_entry(&pack.file, at)?;
+            let base = match header {
+                Header::OfsDelta { base_distance } => at.checked_sub(base_distance)?,
+                Header::RefDelta { base_id } => pack.offsets_of(base_id).next()?,
+                whole => break remember(at, whole.as_kind()?, data),
             };
+            if deltas.len() == DELTA_DEPTH_MAX {
+                return None;
+            }
             deltas.push((std::mem::replace(&mut at, base), data));
         };
         for (at, delta) in deltas.into_iter().rev() {
-            object = remember(at, object.kind, apply_delta(&object.data, &delta)?);
+            object = remember(at, object.kind, delta::apply(&object.data, &delta).ok()?);
         }
         Some(object)
     }
@@ -302,12 +219,9 @@ impl ObjectSalvager {
                 None => is_damaged = true,
             }
         }
+        let why = "it is damaged on the disk";
         match is_damaged {
-            true => Err(ObjectError::Malformed {
-                id: *id,
-                expected: "readable",
-                why: "it is damaged on the disk".to_owned(),
-            }),
+            true => Err(ObjectError::malformed(id, "readable", why)),
             false => Ok(None),
         }
     }

@@ -126,28 +126,13 @@ pub struct HeadRecord {
 
 /// Serializes a byte vector in bulk instead of byte by byte. The encoding is the same.
 mod whole {
-    use serde::de::{Deserializer, Error, Visitor};
-    use serde::ser::Serializer;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(b: &[u8], to: S) -> Result<S::Ok, S::Error> {
         to.serialize_bytes(b)
     }
 
-    struct JournalBytesVisitor;
-
-    impl Visitor<'_> for JournalBytesVisitor {
-        type Value = Vec<u8>;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("bytes")
-        }
-
-        fn visit_bytes<E: Error>(self, b: &[u8]) -> Result<Vec<u8>, E> {
-            Ok(b.to_vec())
-        }
-    }
-
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        from.deserialize_bytes(JournalBytesVisitor)
+        bytes::Bytes::deserialize(from).map(Vec::from)
     }
 }

@@ -1,14 +1,15 @@
 //! The log file: frames, segments, group fsync, recovery.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::entry::JournalEntry;
 use super::segment::{self, FRAME_BYTES_MAX, MAGIC, SegmentRemainder};
 use crate::base::durable;
+use crate::base::io_error::is_disk_full;
 use crate::base::sync::lock;
 
 /// Segment size that triggers rotation. Small in tests, to exercise rotation.
@@ -92,6 +93,12 @@ struct JournalWriter {
     buf: Vec<u8>,
 }
 
+impl JournalWriter {
+    fn check_poison(&self) -> Result<(), JournalError> {
+        (self.poison.clone()).map_or(Ok(()), |why| Err(JournalError::Poisoned(why)))
+    }
+}
+
 #[derive(Debug, Default)]
 struct JournalSyncState {
     /// Entries below this number are durable.
@@ -134,10 +141,6 @@ fn create_segment(dir: &Path, first: u64) -> io::Result<File> {
     Ok(f)
 }
 
-fn damaged_path(dir: &Path, first: u64) -> PathBuf {
-    segment_path(&dir.join(DAMAGED_DIR), first)
-}
-
 /// The combined result of reading the segments.
 #[derive(Debug, Default)]
 struct SegmentScan {
@@ -170,23 +173,17 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
     let mut upto = 0;
     for first in segments {
         let path = segment_path(dir, first);
-        let mut bytes = Vec::new();
-        File::open(&path)?.read_to_end(&mut bytes)?;
-        let s = segment::read(&bytes);
+        let s = segment::read(&fs::read(&path)?);
         if s.rest == SegmentRemainder::UnknownVersion {
             let why = format!("{} was written by another version", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
-        let is_next = r.kept.is_empty() || first == r.next;
-        if s.entries.is_empty()
-            && s.rest == SegmentRemainder::Empty
-            && !(is_next && Some(first) == last)
-        {
+        let (is_next, is_last) = (r.kept.is_empty() || first == r.next, Some(first) == last);
+        if s.entries.is_empty() && s.rest == SegmentRemainder::Empty && !(is_next && is_last) {
             // Left over from a failed rotation, after which the previous segment stayed active.
             r.unused.push(path);
             continue;
         }
-        let (valid_len, is_last) = (s.valid_len, Some(first) == last);
         let (after_damage, damaged) = match s.rest {
             SegmentRemainder::Damaged(entries) => (entries, true),
             // A segment is synced before rotation, so a torn end in an older segment is damage.
@@ -204,7 +201,7 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
         if !is_next || damaged {
             r.found.damage.get_or_insert_with(|| JournalDamage {
                 file: path,
-                offset: if is_next { valid_len } else { 0 },
+                offset: if is_next { s.valid_len } else { 0 },
                 skipped_ops: 0,
                 kept_in: dir.join(DAMAGED_DIR),
             });
@@ -224,7 +221,7 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
         if r.found.damage.is_some() {
             r.damaged.push(first);
         }
-        r.valid_len = valid_len;
+        r.valid_len = s.valid_len;
         r.kept.push(first);
     }
     if r.found.damage.is_some() {
@@ -265,10 +262,8 @@ impl Journal {
         }
         let file = match segments.last() {
             Some(first) if valid_len > 0 && found.damage.is_none() => {
-                let mut f = OpenOptions::new()
-                    .read(true)
-                    .write(true)
-                    .open(segment_path(dir, *first))?;
+                let path = segment_path(dir, *first);
+                let mut f = OpenOptions::new().read(true).write(true).open(path)?;
                 f.set_len(valid_len)?;
                 f.seek(SeekFrom::End(0))?;
                 f.sync_all()?;
@@ -315,9 +310,7 @@ impl Journal {
     /// See [`JournalError`]. The entry is not appended.
     pub fn append(&self, entry: &JournalEntry) -> Result<u64, JournalError> {
         let mut t = self.tail();
-        if let Some(why) = &t.poison {
-            return Err(JournalError::Poisoned(why.clone()));
-        }
+        t.check_poison()?;
         let mut buf = std::mem::take(&mut t.buf);
         buf.clear();
         buf.extend_from_slice(&[0; 8]);
@@ -329,21 +322,13 @@ impl Journal {
             .filter(|l| *l <= FRAME_BYTES_MAX)
             .ok_or_else(|| JournalError::Encode(format!("{} bytes", payload.len())))?;
         let crc = crc32fast::hash(payload);
-        if let Some((l, c)) = head.split_first_chunk_mut::<4>() {
-            l.copy_from_slice(&len.to_le_bytes());
-            c.copy_from_slice(&crc.to_le_bytes());
-        }
+        head.copy_from_slice([len, crc].map(u32::to_le_bytes).as_flattened());
         let done = t.file.write_all(&buf);
         t.buf = buf;
-        match done {
-            Ok(()) => {
-                t.len += 8 + u64::from(len);
-                let n = t.next;
-                t.next += 1;
-                Ok(n)
-            }
-            Err(e) => Err(undo_failed_append(&mut t, &e)),
-        }
+        done.map_err(|e| undo_failed_append(&mut t, &e))?;
+        t.len += 8 + u64::from(len);
+        t.next += 1;
+        Ok(t.next - 1)
     }
 
     /// Number of the last entry appended.
@@ -366,19 +351,14 @@ impl Journal {
         let mut d = lock(&self.durable);
         // Group sync: an fsync in progress may cover `number`, so wait for the result first.
         loop {
-            if let Some(why) = self.poisoned() {
-                return Err(JournalError::Poisoned(why));
-            }
+            self.tail().check_poison()?;
             if d.upto > number {
                 return Ok(());
             }
             if !d.busy {
                 break;
             }
-            d = self
-                .synced
-                .wait(d)
-                .unwrap_or_else(std::sync::PoisonError::into_inner);
+            d = self.synced.wait(d).unwrap_or_else(PoisonError::into_inner);
         }
         d.busy = true;
         drop(d);
@@ -398,16 +378,7 @@ impl Journal {
         }
         drop(d);
         self.synced.notify_all();
-        match self.poisoned() {
-            Some(why) => Err(JournalError::Poisoned(why)),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns whether an entry is durable.
-    #[must_use]
-    pub fn is_durable(&self, number: u64) -> bool {
-        lock(&self.durable).upto > number
+        self.tail().check_poison()
     }
 
     /// Stops all further appends.
@@ -475,7 +446,10 @@ impl Journal {
             // The active segment is still empty.
             return Ok(first);
         }
-        let file = create_segment(&self.dir, first).map_err(|e| classify(&e))?;
+        let file = create_segment(&self.dir, first).map_err(|e| match is_disk_full(&e) {
+            true => JournalError::Full,
+            false => JournalError::Poisoned(e.to_string()),
+        })?;
         // Sync the old segment before using the new segment.
         if let Err(e) = t.file.set_len(t.len).and_then(|()| t.file.sync_data()) {
             t.poison = Some(format!("an fsync failed: {e}"));
@@ -489,10 +463,9 @@ impl Journal {
     }
 
     fn move_to_damaged(&self, old: u64) -> io::Result<()> {
-        let to = damaged_path(&self.dir, old);
         let dir = self.dir.join(DAMAGED_DIR);
         durable::create_dirs(&dir)?;
-        fs::rename(segment_path(&self.dir, old), to)?;
+        fs::rename(segment_path(&self.dir, old), segment_path(&dir, old))?;
         durable::sync_dir(&dir)
     }
 
@@ -527,7 +500,7 @@ fn preallocate(t: &mut JournalWriter) {
         Ok(()) => t.len + PREALLOCATE_BYTES as u64,
         Err(e) => {
             tracing::debug!(error = %e, "cannot preallocate journal space");
-            if !matches!(classify(&e), JournalError::Full) {
+            if !is_disk_full(&e) {
                 t.poison
                     .get_or_insert_with(|| format!("a write failed: {e}"));
             }
@@ -536,23 +509,13 @@ fn preallocate(t: &mut JournalWriter) {
     };
 }
 
-fn classify(e: &io::Error) -> JournalError {
-    match e.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => JournalError::Full,
-        _ => JournalError::Poisoned(e.to_string()),
-    }
-}
-
 /// Truncates the partial frame after a failed write. Poisons the journal unless the disk was merely
 /// full.
 fn undo_failed_append(t: &mut JournalWriter, e: &io::Error) -> JournalError {
     t.preallocated = t.len;
-    let cut = t
-        .file
-        .set_len(t.len)
-        .and_then(|()| t.file.seek(SeekFrom::Start(t.len)).map(|_| ()));
-    let full = matches!(classify(e), JournalError::Full);
-    if cut.is_ok() && full {
+    let cut = t.file.set_len(t.len);
+    let cut = cut.and_then(|()| t.file.seek(SeekFrom::Start(t.len)));
+    if cut.is_ok() && is_disk_full(e) {
         return JournalError::Full;
     }
     let why = format!("a write failed: {e}");
@@ -566,6 +529,13 @@ mod tests {
     use crate::base::id::FileId;
     use crate::storage::journal::JournalPatch;
     use proptest::prelude::{ProptestConfig, any, proptest};
+
+    impl Journal {
+        /// Returns whether an entry is durable.
+        pub(crate) fn is_durable(&self, number: u64) -> bool {
+            lock(&self.durable).upto > number
+        }
+    }
 
     fn bytes(n: u64) -> JournalEntry {
         JournalEntry::Op(vec![JournalPatch::Bytes {

@@ -43,9 +43,8 @@ pub(super) enum SegmentRemainder {
     UnknownVersion,
 }
 
-/// Parses the first frame. Returns the entry, the frame size and the remaining bytes, or `None` for
-/// an invalid frame.
-fn read_frame(bytes: &[u8], longest: u32) -> Option<(JournalEntry, u64, &[u8])> {
+/// Parses the first frame. Returns the entry and the remaining bytes, unless the frame is invalid.
+fn read_frame(bytes: &[u8], longest: u32) -> Option<(JournalEntry, &[u8])> {
     let (len, after) = bytes.split_first_chunk::<4>()?;
     let (crc, after) = after.split_first_chunk::<4>()?;
     let len = u32::from_le_bytes(*len);
@@ -57,109 +56,73 @@ fn read_frame(bytes: &[u8], longest: u32) -> Option<(JournalEntry, u64, &[u8])> 
     if *payload.first()? >= KINDS || crc32fast::hash(payload) != u32::from_le_bytes(*crc) {
         return None;
     }
-    let e = postcard::from_bytes(payload).ok()?;
-    Some((e, 8 + u64::from(len), after))
+    Some((postcard::from_bytes(payload).ok()?, after))
 }
 
-/// Parses consecutive valid frames. Returns the entries, the total size and the remaining bytes.
-fn read_frames(mut rest: &[u8]) -> (Vec<JournalEntry>, u64, &[u8]) {
-    let (mut out, mut valid_len) = (Vec::new(), 0);
-    while let Some((e, size, after)) = read_frame(rest, FRAME_BYTES_MAX) {
-        out.push(e);
-        valid_len += size;
+/// Appends the entries of consecutive valid frames to `out`. Returns the remaining bytes.
+fn read_frames<'a>(mut rest: &'a [u8], out: &mut Vec<JournalEntry>) -> &'a [u8] {
+    while let Some((entry, after)) = read_frame(rest, FRAME_BYTES_MAX) {
+        out.push(entry);
         rest = after;
     }
-    (out, valid_len, rest)
+    rest
 }
 
 /// Reads a segment.
 pub(super) fn read(bytes: &[u8]) -> JournalSegment {
-    if bytes.iter().all(|b| *b == 0) {
-        return JournalSegment::default();
-    }
-    let mut valid_len = 0;
-    let mut entries = Vec::new();
+    let mut segment = JournalSegment::default();
     let mut rest = bytes;
-    if let Some(after) = bytes.strip_prefix(MAGIC.as_slice()) {
-        let (found, len, behind) = read_frames(after);
-        (entries, valid_len, rest) = (found, MAGIC.len() as u64 + len, behind);
-    } else if let Some(name) = MAGIC.split_last().map(|(_, name)| name)
-        && bytes.len() >= MAGIC.len()
-        && bytes.starts_with(name)
-    {
-        let rest = SegmentRemainder::UnknownVersion;
-        return JournalSegment {
-            entries,
-            valid_len,
-            rest,
+    if let Some(frames) = bytes.strip_prefix(MAGIC.as_slice()) {
+        rest = read_frames(frames, &mut segment.entries);
+        segment.valid_len = (bytes.len() - rest.len()) as u64;
+    } else if bytes.len() >= MAGIC.len() && bytes.starts_with(&MAGIC[..MAGIC.len() - 1]) {
+        // Only the last byte of the magic number differs, which is the version.
+        segment.rest = SegmentRemainder::UnknownVersion;
+        return segment;
+    }
+    if let Some(last_written) = rest.iter().rposition(|byte| *byte != 0) {
+        segment.rest = match entries_after_damage(rest) {
+            Some(entries) => SegmentRemainder::Damaged(entries),
+            None => SegmentRemainder::Torn(last_written as u64 + 1),
         };
     }
-    let zeros = rest.iter().rev().take_while(|b| **b == 0).count();
-    let written = rest.len() - zeros;
-    let rest = if written == 0 {
-        SegmentRemainder::Empty
-    } else {
-        match entries_after_damage(rest) {
-            Some(entries) => SegmentRemainder::Damaged(entries),
-            None => SegmentRemainder::Torn(written as u64),
-        }
-    };
-    JournalSegment {
-        entries,
-        valid_len,
-        rest,
-    }
+    segment
 }
 
 /// Searches for valid entries after invalid bytes. Returns `None` if no entry follows, and a
 /// possibly empty list if the search budget runs out.
 fn entries_after_damage(mut bytes: &[u8]) -> Option<Vec<JournalEntry>> {
-    let mut out = Vec::new();
-    let mut work = 0;
-    loop {
-        match next_frame(bytes, &mut work) {
-            FrameSearchResult::At(at) => {
-                let (found, _, rest) = read_frames(bytes.get(at..).unwrap_or_default());
-                out.extend(found);
-                bytes = rest;
-            }
-            FrameSearchResult::TooLong => return Some(out),
-            FrameSearchResult::None => return (!out.is_empty()).then_some(out),
-        }
+    let (mut out, mut work) = (Vec::new(), 0);
+    while let Some(frames) = next_frame(bytes, &mut work) {
+        bytes = read_frames(frames, &mut out);
     }
+    (!out.is_empty() || work > SEARCH_BYTES_MAX).then_some(out)
 }
 
-enum FrameSearchResult {
-    At(usize),
-    None,
-    TooLong,
-}
-
-/// Finds the next valid frame after an invalid frame.
-fn next_frame(bytes: &[u8], work: &mut u64) -> FrameSearchResult {
+/// Returns the bytes from the next valid frame after an invalid frame. Gives up once `work`, the
+/// count of checksummed bytes, exceeds its limit.
+fn next_frame<'a>(bytes: &'a [u8], work: &mut u64) -> Option<&'a [u8]> {
     // The invalid frame's length field may be intact.
     if let Some(len) = bytes.first_chunk::<4>()
         && let Some(at) = (u32::from_le_bytes(*len) as usize).checked_add(8)
         && let Some(behind) = bytes.get(at..)
         && read_frame(behind, FRAME_BYTES_MAX).is_some()
     {
-        return FrameSearchResult::At(at);
+        return Some(behind);
     }
     for at in 1..bytes.len() {
-        let Some(here) = bytes.get(at..) else { break };
-        let Some(len) = here.first_chunk::<4>().map(|l| u32::from_le_bytes(*l)) else {
-            break;
-        };
+        let here = &bytes[at..];
+        let len = u32::from_le_bytes(*here.first_chunk()?);
         if len == 0 || len > SOUGHT_BYTES_MAX || here.get(8).is_none_or(|kind| *kind >= KINDS) {
             continue;
         }
         *work += u64::from(len);
         if *work > SEARCH_BYTES_MAX {
-            return FrameSearchResult::TooLong;
+            return None;
         }
         if read_frame(here, SOUGHT_BYTES_MAX).is_some() {
-            return FrameSearchResult::At(at);
+            return Some(here);
         }
     }
-    FrameSearchResult::None
+    None
 }

@@ -22,7 +22,8 @@ fn small() -> CdcChunker {
 /// Reference chunking without buffers, holes or threads.
 fn reference_chunks(cutter: &CdcChunker, bytes: &[u8]) -> Vec<ChunkRef> {
     let mut out = Vec::new();
-    assert!(cutter.split_chunks(bytes, true, &mut out).is_empty());
+    let rest = cutter.split_chunks(bytes, true, &mut out, &mut |_, _| Ok(()));
+    assert!(rest.unwrap().is_empty());
     out
 }
 

@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 
 use proptest::prelude::*;
 
+use super::walk::ManifestDiff;
 use super::*;
+use crate::storage::chunk::ChunkId;
 
 /// An in-memory object store with a log of reads.
 #[derive(Default)]
@@ -322,14 +324,9 @@ fn diff_loads_only_differing_nodes() {
     let new = nodes.write(&chunked_file(edited));
     let mut d = diff(&old, &new, &mut nodes.get()).unwrap();
     assert!(nodes.asked() < 30);
-    let bytes = d.bytes();
     let got = all(&mut d, &nodes);
     assert!(nodes.asked() <= 6, "leaves");
     assert!(got.len() < 6 * ENTRIES_MAX);
-    assert_eq!(
-        bytes,
-        got.iter().map(|p| u64::from(p.chunk.len)).sum::<u64>()
-    );
     let fresh: Vec<_> = got.iter().filter(|p| !base.contains(&p.chunk)).collect();
     let fresh: Vec<_> = fresh.iter().map(|p| (p.index, p.chunk)).collect();
     assert_eq!(

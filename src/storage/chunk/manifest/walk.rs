@@ -39,117 +39,108 @@ struct PositionedManifestNode {
     child: ManifestChild,
     index: u32,
     at: u64,
+    level: u8,
     position: ManifestNodePosition,
 }
 
-fn open_top<E>(
-    head: &ManifestHead,
-    get: &mut ManifestNodeLoader<E>,
-) -> Result<ManifestEntries, ManifestReadError<E>> {
-    let bytes = get(&head.top, kind(head.level)).map_err(ManifestReadError::Get)?;
-    let bad = |e| ManifestReadError::Bad(head.top, e);
-    let entries =
-        ManifestEntries::decode(head.level, &bytes, ManifestNodePosition::Top).map_err(bad)?;
-    let (sum, _) = entries.sums();
-    if sum != head.len {
-        return Err(bad(InvalidManifest::Sum(sum, head.len)));
+impl PositionedManifestNode {
+    /// The head does not state the number of chunks, so the top tree has the count 0.
+    fn top(head: &ManifestHead) -> Self {
+        let (id, bytes, chunks) = (head.top, head.len, 0);
+        Self {
+            child: ManifestChild { id, bytes, chunks },
+            index: 0,
+            at: 0,
+            level: head.level,
+            position: ManifestNodePosition::Top,
+        }
     }
-    Ok(entries)
-}
 
-fn open<E>(
-    s: &PositionedManifestNode,
-    level: u8,
-    get: &mut ManifestNodeLoader<E>,
-) -> Result<ManifestEntries, ManifestReadError<E>> {
-    let c = &s.child;
-    let bytes = get(&c.id, kind(level)).map_err(ManifestReadError::Get)?;
-    let bad = |e| ManifestReadError::Bad(c.id, e);
-    let entries = ManifestEntries::decode(level, &bytes, s.position).map_err(bad)?;
-    let (sum, chunks) = entries.sums();
-    if sum != c.bytes {
-        return Err(bad(InvalidManifest::Sum(sum, c.bytes)));
+    fn is_top(&self) -> bool {
+        self.position == ManifestNodePosition::Top
     }
-    if chunks != u64::from(c.chunks) {
-        return Err(bad(InvalidManifest::Count(chunks, c.chunks.into())));
+
+    fn end(&self) -> u64 {
+        self.at + self.child.bytes
     }
-    Ok(entries)
+
+    /// Loads the node, and checks its totals against the parent's entry.
+    fn open<E>(
+        self,
+        get: &mut ManifestNodeLoader<E>,
+    ) -> Result<ManifestFrame, ManifestReadError<E>> {
+        let child = self.child;
+        let bytes = get(&child.id, kind(self.level)).map_err(ManifestReadError::Get)?;
+        let bad = |e| ManifestReadError::Bad(child.id, e);
+        let entries = ManifestEntries::decode(self.level, &bytes, self.position).map_err(bad)?;
+        let (sum, chunks) = entries.sums();
+        if sum != child.bytes {
+            return Err(bad(InvalidManifest::Sum(sum, child.bytes)));
+        }
+        if !self.is_top() && chunks != u64::from(child.chunks) {
+            return Err(bad(InvalidManifest::Count(chunks, child.chunks.into())));
+        }
+        Ok(ManifestFrame {
+            node: self,
+            entries,
+            next: 0,
+            index: self.index,
+            at: self.at,
+        })
+    }
 }
 
 /// A loaded node and the iteration state within the node.
 #[derive(Debug)]
 struct ManifestFrame {
-    level: u8,
-    position: ManifestNodePosition,
+    node: PositionedManifestNode,
     entries: ManifestEntries,
+    /// The number of the next entry, and the index and file offset of that entry's first chunk.
     next: usize,
     index: u32,
     at: u64,
-    first: u32,
-    begin: u64,
-    end: u64,
 }
 
 enum ManifestStep {
     Chunk(PositionedChunk),
     Node(PositionedManifestNode),
-    End,
 }
 
 impl ManifestFrame {
-    fn new(level: u8, entries: ManifestEntries, node: Option<&PositionedManifestNode>) -> Self {
-        let (first, begin, position) = node.map_or((0, 0, ManifestNodePosition::Top), |s| {
-            (s.index, s.at, s.position)
-        });
-        Self {
-            level,
-            position,
-            next: 0,
-            index: first,
-            at: begin,
-            first,
-            begin,
-            end: begin + entries.sums().0,
-            entries,
-        }
+    /// Returns the next entry, or `None` at the end of the node.
+    fn peek(&self) -> Option<ManifestStep> {
+        let (index, at) = (self.index, self.at);
+        let children = match &self.entries {
+            ManifestEntries::Children(children) => children,
+            ManifestEntries::Chunks(chunks) => {
+                let chunk = *chunks.get(self.next)?;
+                return Some(ManifestStep::Chunk(PositionedChunk { index, at, chunk }));
+            }
+        };
+        let is_last =
+            self.node.position != ManifestNodePosition::Inner && self.next + 1 == children.len();
+        Some(ManifestStep::Node(PositionedManifestNode {
+            child: *children.get(self.next)?,
+            index,
+            at,
+            level: self.node.level - 1,
+            position: match is_last {
+                true => ManifestNodePosition::Last,
+                false => ManifestNodePosition::Inner,
+            },
+        }))
     }
 
-    fn next(&self) -> ManifestStep {
-        let (index, at) = (self.index, self.at);
+    /// Returns the bytes and the chunks below the next entry.
+    fn next_totals(&self) -> Option<(u64, u32)> {
         match &self.entries {
-            ManifestEntries::Chunks(chunks) => {
-                chunks.get(self.next).map_or(ManifestStep::End, |p| {
-                    let chunk = *p;
-                    ManifestStep::Chunk(PositionedChunk { index, at, chunk })
-                })
-            }
-            ManifestEntries::Children(children) => {
-                children.get(self.next).map_or(ManifestStep::End, |c| {
-                    let is_last = self.position != ManifestNodePosition::Inner
-                        && self.next + 1 == children.len();
-                    let position = if is_last {
-                        ManifestNodePosition::Last
-                    } else {
-                        ManifestNodePosition::Inner
-                    };
-                    ManifestStep::Node(PositionedManifestNode {
-                        child: *c,
-                        index,
-                        at,
-                        position,
-                    })
-                })
-            }
+            ManifestEntries::Chunks(all) => all.get(self.next).map(|it| (it.len.into(), 1)),
+            ManifestEntries::Children(all) => all.get(self.next).map(|it| (it.bytes, it.chunks)),
         }
     }
 
     fn skip(&mut self) {
-        let (bytes, chunks) = match &self.entries {
-            ManifestEntries::Chunks(p) => p.get(self.next).map_or((0, 0), |p| (p.len.into(), 1)),
-            ManifestEntries::Children(c) => {
-                c.get(self.next).map_or((0, 0), |c| (c.bytes, c.chunks))
-            }
-        };
+        let (bytes, chunks) = self.next_totals().unwrap_or_default();
         self.at += bytes;
         self.index += chunks;
         self.next += 1;
@@ -157,16 +148,8 @@ impl ManifestFrame {
 
     /// Moves to the entry containing `offset`, clamped to the start or end of the node.
     fn seek(&mut self, offset: u64) {
-        (self.next, self.index, self.at) = (0, self.first, self.begin);
-        loop {
-            let end = match self.next() {
-                ManifestStep::Chunk(p) => p.end(),
-                ManifestStep::Node(s) => s.at + s.child.bytes,
-                ManifestStep::End => return,
-            };
-            if offset < end {
-                return;
-            }
+        (self.next, self.index, self.at) = (0, self.node.index, self.node.at);
+        while (self.next_totals()).is_some_and(|(bytes, _)| self.at + bytes <= offset) {
             self.skip();
         }
     }
@@ -195,9 +178,8 @@ impl ManifestCursor {
     /// Moves forward or backward to the chunk containing `offset`.
     pub fn seek(&mut self, offset: u64) {
         self.want = offset;
-        let is_outside = |f: &ManifestFrame| {
-            f.position != ManifestNodePosition::Top && !(f.begin..f.end).contains(&offset)
-        };
+        let is_outside =
+            |f: &ManifestFrame| !f.node.is_top() && !(f.node.at..f.node.end()).contains(&offset);
         while self.stack.last().is_some_and(is_outside) {
             self.stack.pop();
         }
@@ -215,25 +197,17 @@ impl ManifestCursor {
         get: &mut ManifestNodeLoader<E>,
     ) -> Result<Option<PositionedChunk>, ManifestReadError<E>> {
         if self.stack.is_empty() {
-            let entries = open_top(&self.head, get)?;
-            self.push(ManifestFrame::new(self.head.level, entries, None));
+            self.push(PositionedManifestNode::top(&self.head).open(get)?);
         }
-        loop {
-            let Some(f) = self.stack.last_mut() else {
-                return Ok(None);
-            };
-            match f.next() {
-                ManifestStep::Chunk(place) => {
-                    f.skip();
+        while let Some(frame) = self.stack.last_mut() {
+            match frame.peek() {
+                Some(ManifestStep::Chunk(place)) => {
+                    frame.skip();
                     return Ok(Some(place));
                 }
-                ManifestStep::Node(node) => {
-                    let level = f.level - 1;
-                    let entries = open(&node, level, get)?;
-                    self.push(ManifestFrame::new(level, entries, Some(&node)));
-                }
-                ManifestStep::End if f.position == ManifestNodePosition::Top => return Ok(None),
-                ManifestStep::End => {
+                Some(ManifestStep::Node(node)) => self.push(node.open(get)?),
+                None if frame.node.is_top() => break,
+                None => {
                     self.stack.pop();
                     if let Some(above) = self.stack.last_mut() {
                         above.skip();
@@ -241,6 +215,7 @@ impl ManifestCursor {
                 }
             }
         }
+        Ok(None)
     }
 
     fn push(&mut self, mut f: ManifestFrame) {
@@ -305,16 +280,9 @@ pub fn iter_chunks<'a, E: 'a>(
 pub struct ManifestDiff {
     leaves: vec::IntoIter<PositionedManifestNode>,
     open: Option<ManifestFrame>,
-    bytes: u64,
 }
 
 impl ManifestDiff {
-    /// Returns the total size of the diff's chunks, including chunks already yielded.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Returns the next chunk.
     ///
     /// # Errors
@@ -325,7 +293,7 @@ impl ManifestDiff {
     ) -> Result<Option<PositionedChunk>, ManifestReadError<E>> {
         loop {
             if let Some(f) = &mut self.open
-                && let ManifestStep::Chunk(place) = f.next()
+                && let Some(ManifestStep::Chunk(place)) = f.peek()
             {
                 f.skip();
                 return Ok(Some(place));
@@ -333,7 +301,7 @@ impl ManifestDiff {
             let Some(node) = self.leaves.as_slice().first() else {
                 return Ok(None);
             };
-            self.open = Some(ManifestFrame::new(0, open(node, 0, get)?, Some(node)));
+            self.open = Some(node.open(get)?);
             self.leaves.next();
         }
     }
@@ -342,24 +310,17 @@ impl ManifestDiff {
 /// Loads the given nodes and returns the children.
 fn load_children<E>(
     nodes: &[PositionedManifestNode],
-    level: u8,
     get: &mut ManifestNodeLoader<E>,
 ) -> Result<Vec<PositionedManifestNode>, ManifestReadError<E>> {
     let mut out = Vec::new();
-    for s in nodes {
-        push_children(
-            ManifestFrame::new(level, open(s, level, get)?, Some(s)),
-            &mut out,
-        );
+    for node in nodes {
+        let mut frame = node.open(get)?;
+        while let Some(ManifestStep::Node(child)) = frame.peek() {
+            out.push(child);
+            frame.skip();
+        }
     }
     Ok(out)
-}
-
-fn push_children(mut f: ManifestFrame, out: &mut Vec<PositionedManifestNode>) {
-    while let ManifestStep::Node(s) = f.next() {
-        out.push(s);
-        f.skip();
-    }
 }
 
 /// Finds the chunks of `new` possibly absent from `old`.
@@ -376,12 +337,8 @@ pub fn diff<E>(
 ) -> Result<ManifestDiff, ManifestReadError<E>> {
     let (mut new_nodes, mut old_nodes) = (Vec::new(), Vec::new());
     if (old.top, old.level) != (new.top, new.level) {
-        for (head, nodes) in [(new, &mut new_nodes), (old, &mut old_nodes)] {
-            push_children(
-                ManifestFrame::new(head.level, open_top(head, get)?, None),
-                nodes,
-            );
-        }
+        new_nodes = load_children(&[PositionedManifestNode::top(new)], get)?;
+        old_nodes = load_children(&[PositionedManifestNode::top(old)], get)?;
     }
     // Descend in the taller tree until the levels match, then drop shared nodes level by level.
     let (mut new_level, mut old_level) = (new.level - 1, old.level - 1);
@@ -399,18 +356,16 @@ pub fn diff<E>(
         }
         let (new_is, old_is) = (new_level, old_level);
         if new_is >= old_is {
-            new_nodes = load_children(&new_nodes, new_level, get)?;
+            new_nodes = load_children(&new_nodes, get)?;
             new_level -= 1;
         }
         if old_is >= new_is {
-            old_nodes = load_children(&old_nodes, old_level, get)?;
+            old_nodes = load_children(&old_nodes, get)?;
             old_level -= 1;
         }
     }
-    let bytes = new_nodes.iter().map(|s| s.child.bytes).sum();
     Ok(ManifestDiff {
         leaves: new_nodes.into_iter(),
         open: None,
-        bytes,
     })
 }

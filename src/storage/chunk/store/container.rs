@@ -7,15 +7,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::disk;
-use crate::base::format;
 use crate::base::id::Oid;
+use crate::base::{crc, format};
 use crate::storage::chunk::{
-    CHUNK_BYTES_MAX, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256,
+    CHUNK_BYTES_MAX, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take, take_u32,
 };
 
 const MAGIC: &[u8; 8] = b"cellfsC1";
@@ -34,27 +33,14 @@ pub(super) struct PresenceMark {
 pub(super) fn encode_marks(marks: &[PresenceMark]) -> Vec<u8> {
     let mut out = Vec::with_capacity(marks.len() * MARK_BYTES);
     for m in marks {
-        let begin = out.len();
-        out.extend_from_slice(&m.from.to_le_bytes());
-        out.extend_from_slice(&m.count.to_le_bytes());
-        out.extend_from_slice(&u32::from(m.present).to_le_bytes());
-        let crc = crc32fast::hash(out.get(begin..).unwrap_or_default());
-        out.extend_from_slice(&crc.to_le_bytes());
+        let fields = [m.from, m.count, m.present.into()].map(u32::to_le_bytes);
+        crc::append_record(&mut out, &[fields.as_flattened()]);
     }
     out
 }
 
-fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
-    let (n, rest) = bytes.split_first_chunk::<4>()?;
-    *bytes = rest;
-    Some(u32::from_le_bytes(*n))
-}
-
 fn decode_mark(bytes: &[u8], chunks: usize) -> Option<PresenceMark> {
-    let (mut body, crc) = bytes.split_last_chunk::<4>()?;
-    if body.len() + 4 != MARK_BYTES || crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-        return None;
-    }
+    let mut body = crc::verify_record(bytes)?;
     let m = PresenceMark {
         from: take_u32(&mut body)?,
         count: take_u32(&mut body)?,
@@ -116,14 +102,12 @@ pub(super) struct ChunkContainer {
 impl ChunkContainer {
     pub(super) fn new(sha256: Sha256, chunks: &[ChunkRef]) -> Self {
         let mut at = 0;
-        let chunks: Vec<_> = chunks
-            .iter()
-            .map(|p| {
-                let begin = at;
-                at += u64::from(p.len);
-                (*p, begin)
-            })
-            .collect();
+        let place = |chunk: &ChunkRef| {
+            let begin = at;
+            at += u64::from(chunk.len);
+            (*chunk, begin)
+        };
+        let chunks: Vec<_> = chunks.iter().map(place).collect();
         Self {
             sha256,
             len: at,
@@ -160,9 +144,7 @@ impl ChunkContainer {
         if self.has(index) == present {
             return;
         }
-        if let Some(w) = self.present_bits.get_mut(index as usize / 64) {
-            *w ^= 1 << (index % 64);
-        }
+        self.present_bits[index as usize / 64] ^= 1 << (index % 64);
         if present {
             self.count += 1;
             self.bytes += u64::from(chunk.len);
@@ -191,44 +173,30 @@ impl ChunkContainer {
         out.extend_from_slice(&self.len.to_le_bytes());
         out.extend_from_slice(&self.sha256.0);
         out.extend_from_slice(&self.total().to_le_bytes());
-        for (p, _) in &self.chunks {
-            out.extend_from_slice(&p.id.0);
-            out.extend_from_slice(&p.len.to_le_bytes());
-        }
+        out.extend(self.chunks.iter().flat_map(|(chunk, _)| chunk.encode()));
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>()?;
-        let rest = head.strip_prefix(MAGIC.as_slice())?;
-        let (len, rest) = rest.split_first_chunk::<8>()?;
-        let (sha256, mut count) = rest.split_first_chunk::<32>()?;
-        let count = take_u32(&mut count)? as usize;
-        let end = HEAD_BYTES.checked_add(count.checked_mul(36)?)?;
-        let (body, rest) = bytes.split_at_checked(end)?;
-        let (crc, marks) = rest.split_first_chunk::<4>()?;
-        if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-            return None;
-        }
+        let mut head = bytes.strip_prefix(MAGIC.as_slice())?;
+        let (len, sha256) = (u64::from_le_bytes(*take(&mut head)?), take(&mut head)?);
+        let count = take_u32(&mut head)? as usize;
+        let end = count
+            .checked_mul(ChunkRef::BYTES)?
+            .checked_add(HEAD_BYTES + 4)?;
+        let (list, marks) = bytes.split_at_checked(end)?;
+        let mut list = crc::verify_record(list)?.get(HEAD_BYTES..)?;
         let mut chunks = Vec::with_capacity(count);
-        for entry in body.get(HEAD_BYTES..)?.chunks_exact(36) {
-            let (id, mut len) = entry.split_first_chunk::<32>()?;
-            let len = take_u32(&mut len)?;
-            let id = ChunkId(*id);
-            chunks.push(ChunkRef { id, len });
-        }
-        let len = u64::from_le_bytes(*len);
+        chunks.extend(std::iter::from_fn(|| ChunkRef::decode(&mut list)));
         if !is_valid_chunk_list(&chunks, len) {
             return None;
         }
         let mut c = Self::new(Sha256(*sha256), &chunks);
-        c.sidecar_len = (end + 4) as u64;
-        for m in marks.chunks(MARK_BYTES) {
-            let Some(m) = decode_mark(m, count) else {
-                break;
-            };
+        c.sidecar_len = end as u64;
+        let marks = marks.chunks(MARK_BYTES);
+        for m in marks.map_while(|mark| decode_mark(mark, count)) {
             c.apply(m);
             c.sidecar_len += MARK_BYTES as u64;
         }
@@ -306,10 +274,8 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
             continue;
         };
         if let Some((stem, ext)) = name.split_once('.') {
-            kinds
-                .entry(stem.to_owned())
-                .or_default()
-                .push(ext.to_owned());
+            let found = kinds.entry(stem.to_owned()).or_default();
+            found.push(ext.to_owned());
         }
     }
     for (stem, kinds) in kinds {
@@ -325,16 +291,12 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
             disk::remove(&sidecar)?;
             continue;
         }
-        let read = if has("pieces") {
-            fs::read(&sidecar)?
-        } else {
-            Vec::new()
-        };
+        let read = has("pieces").then(|| fs::read(&sidecar)).transpose()?;
+        let read = read.unwrap_or_default();
         let Some(mut c) = ChunkContainer::decode(&read).filter(|c| c.sha256 == sha256) else {
             tracing::error!(%sha256, "container sidecar is damaged; moving the container to lost/");
             for path in [&data, &sidecar].into_iter().filter(|p| p.exists()) {
-                let name = path.file_name().unwrap_or_default();
-                disk::rename(path, &dir.join("lost").join(name))?;
+                disk::move_to_lost(dir, path)?;
             }
             continue;
         };
@@ -360,8 +322,5 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
 
 /// Reads a chunk from a container without verification.
 pub(super) fn read(dir: &Path, sha256: &Sha256, at: u64, len: u32) -> io::Result<Vec<u8>> {
-    let file = File::open(data_path(dir, sha256))?;
-    let mut bytes = vec![0; len as usize];
-    file.read_exact_at(&mut bytes, at)?;
-    Ok(bytes)
+    disk::read(&data_path(dir, sha256), at, len)
 }

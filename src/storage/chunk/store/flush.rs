@@ -1,6 +1,5 @@
 //! Flushes the chunk store, and creates, fills and adopts containers.
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -63,47 +62,27 @@ impl ChunkStore {
     }
 
     pub(super) fn flush_locked(&self, _guard: &MutexGuard<'_, ()>) -> Result<(), ChunkError> {
-        let (packs, containers, needs_dir_sync) = {
-            let t = self.table();
-            (
-                pending_pack_flushes(&t),
-                pending_container_flushes(&t),
-                t.packs.values().any(|p| p.needs_dir_sync),
-            )
-        };
-        let mut first: Result<(), ChunkError> = Ok(());
-        let mut note = |e: io::Error| {
-            let e = io_error("make chunks durable")(e);
-            if first.is_ok() {
-                first = Err(e);
-            }
-        };
+        let io = io_error("make chunks durable");
+        let t = self.table();
+        let (packs, containers) = (pending_pack_flushes(&t), pending_container_flushes(&t));
+        let needs_dir_sync = t.packs.values().any(|p| p.needs_dir_sync);
+        drop(t);
         if needs_dir_sync {
-            match disk::sync_dir(&self.dir.join("packs")) {
-                Ok(()) => {
-                    let mut t = self.table();
-                    for w in &packs {
-                        t.packs.entry(w.n).and_modify(|p| p.needs_dir_sync = false);
-                    }
-                }
-                Err(e) => {
-                    note(e);
-                    return first;
-                }
+            disk::sync_dir(&self.dir.join("packs")).map_err(&io)?;
+            let mut t = self.table();
+            for w in &packs {
+                t.packs.entry(w.n).and_modify(|p| p.needs_dir_sync = false);
             }
         }
         // Flush the remaining files after a failure, and report the first error.
+        let mut result = Ok(());
         for w in packs {
-            if let Err(e) = self.flush_pack(&w) {
-                note(e);
-            }
+            result = result.and(self.flush_pack(&w));
         }
         for w in containers {
-            if let Err(e) = self.flush_container(&w) {
-                note(e);
-            }
+            result = result.and(self.flush_container(&w));
         }
-        first
+        result.map_err(io)
     }
 
     fn flush_pack(&self, w: &PendingPackFlush) -> io::Result<()> {
@@ -136,16 +115,7 @@ impl ChunkStore {
         let is_durable = |r: &ChunkIndexRecord| u64::from(r.at) < durable;
         let (kept, lost): (Vec<_>, Vec<_>) = p.pending.drain(..).partition(is_durable);
         p.pending = kept;
-        let mut ids = HashSet::new();
-        for r in lost {
-            let (at, len) = (r.at, r.len);
-            let location = ChunkLocation::Pack { pack: n, at, len };
-            if t.chunks.get(&r.id) == Some(&location) {
-                t.set_location(r.id, None);
-                ids.insert(r.id);
-            }
-        }
-        t.relocate_to_containers(&mut ids);
+        t.drop_copies(lost.iter().map(|r| (r.id, r.location(n))));
         if let Some(file) = file {
             // If truncation fails, the next open verifies the leftover frames.
             let _best = disk::set_len(&pack::pack_path(&self.dir, n), &file, durable);
@@ -183,21 +153,13 @@ impl ChunkStore {
         c.file = None;
         let (filled, kept): (Vec<_>, Vec<_>) = c.pending.drain(..).partition(|(_, there)| *there);
         c.pending = kept;
-        let mut ids = HashSet::new();
+        let mut lost = Vec::new();
         for (index, _) in filled {
             c.set(index, false);
-            if let Some((chunk, _)) = c.chunks.get(index as usize) {
-                ids.insert((index, chunk.id));
-            }
+            let location = ChunkLocation::Container { slot, index };
+            lost.extend(c.chunks.get(index as usize).map(|it| (it.0.id, location)));
         }
-        let mut lost = HashSet::new();
-        for (index, id) in ids {
-            if t.chunks.get(&id) == Some(&ChunkLocation::Container { slot, index }) {
-                t.set_location(id, None);
-                lost.insert(id);
-            }
-        }
-        t.relocate_to_containers(&mut lost);
+        t.drop_copies(lost);
     }
 
     /// Durably creates an empty container, unless a container exists for `sha256`.
@@ -213,12 +175,8 @@ impl ChunkStore {
         chunks: &[ChunkRef],
     ) -> Result<bool, ChunkError> {
         let _guard = self.lock_maintenance();
-        {
-            let t = self.table();
-            let slot = t.slots.get(&sha256);
-            if let Some(c) = slot.and_then(|s| t.containers.get(s)) {
-                return Ok(c.has_chunk_list(chunks));
-            }
+        if let Some((_, c)) = self.table().container_of(&sha256) {
+            return Ok(c.has_chunk_list(chunks));
         }
         let mut c = ChunkContainer::new(sha256, chunks);
         if !container::is_valid_chunk_list(chunks, c.len) {
@@ -289,9 +247,8 @@ impl ChunkStore {
     ) -> Result<(u32, ChunkRef, u64, bool), ChunkError> {
         let absent = || ChunkError::NoSuchContainer(*sha256, index);
         let t = self.table();
-        let slot = t.slots.get(sha256).copied();
-        let found = slot.and_then(|s| Some((s, t.containers.get(&s)?)));
-        let (slot, c) = found.filter(|(_, c)| !c.evicting).ok_or_else(absent)?;
+        let found = t.container_of(sha256).filter(|(_, c)| !c.evicting);
+        let (slot, c) = found.ok_or_else(absent)?;
         let (chunk, at) = c.chunks.get(index as usize).copied().ok_or_else(absent)?;
         Ok((slot, chunk, at, c.has(index)))
     }
@@ -347,24 +304,17 @@ impl ChunkStore {
         // A concurrent flush may have dropped the descriptor. The next flush must sync the file
         // again.
         c.file = Some(file);
-        t.mark(slot, index, true);
-        if !t.holds(&chunk.id) {
-            t.set_location(chunk.id, Some(ChunkLocation::Container { slot, index }));
-        }
+        t.mark_filled(slot, index, chunk.id);
         Ok(())
     }
 
     /// Returns whether the file is stored as a complete container or, unless `as_container`, as
     /// chunks.
     fn is_stored(&self, chunked: &ChunkedFile, as_container: bool) -> bool {
-        let is_complete = {
-            let t = self.table();
-            let slot = t.slots.get(&chunked.sha256);
-            let c = slot.and_then(|s| t.containers.get(s));
-            // A container filled from a peer's manifest may hold different content under the same
-            // SHA-256.
-            c.is_some_and(|c| c.is_complete() && c.has_chunk_list(&chunked.chunks))
-        };
+        // A container filled from a peer's manifest may hold different content under the same
+        // SHA-256.
+        let is_complete = (self.table().container_of(&chunked.sha256))
+            .is_some_and(|(_, c)| c.is_complete() && c.has_chunk_list(&chunked.chunks));
         is_complete || (!as_container && self.missing_chunks(&chunked.chunks, 1).is_empty())
     }
 
@@ -403,11 +353,8 @@ impl ChunkStore {
         }
         disk::sync(path, &file).map_err(&io)?;
         let guard = self.lock_maintenance();
-        let found = {
-            let t = self.table();
-            let slot = t.slots.get(&chunked.sha256).copied();
-            slot.and_then(|s| Some((s, t.containers.get(&s)?.has_chunk_list(&chunked.chunks))))
-        };
+        let found = (self.table().container_of(&chunked.sha256))
+            .map(|(slot, c)| (slot, c.has_chunk_list(&chunked.chunks)));
         if let Some((slot, true)) = found {
             self.complete_container(path, slot, &chunked.sha256)
                 .map_err(&io)?;
@@ -431,11 +378,8 @@ impl ChunkStore {
         let missing = all.filter(|(n, _)| !c.has(*n));
         let missing: Vec<_> = missing.map(|(n, (p, _))| (n, p.id)).collect();
         for (index, id) in missing {
-            t.mark(slot, index, true);
-            // Keep the copies in packs until the marks are durable.
-            if !t.holds(&id) {
-                t.set_location(id, Some(ChunkLocation::Container { slot, index }));
-            }
+            // The copies in packs stay until the marks are durable.
+            t.mark_filled(slot, index, id);
         }
         Ok(())
     }
@@ -490,10 +434,8 @@ impl ChunkStore {
 }
 
 fn pending_pack_flushes(t: &ChunkTable) -> Vec<PendingPackFlush> {
-    let due = t
-        .packs
-        .iter()
-        .filter(|(_, p)| !p.pending.is_empty() || p.needs_dir_sync);
+    let is_due = |p: &pack::ChunkPack| !p.pending.is_empty() || p.needs_dir_sync;
+    let due = t.packs.iter().filter(|(_, p)| is_due(p));
     due.map(|(n, p)| PendingPackFlush {
         n: *n,
         file: p.file.clone(),

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::sync::MutexGuard;
 
-use rustix::io::Errno;
-
-use super::container::{self, ChunkContainer, data_path, sidecar_path};
+use super::container::{self, data_path, sidecar_path};
 use super::read::is_zero_chunk;
 use super::{ChunkError, ChunkLocation, ChunkStore, disk, io_error, is_damage, pack};
 use crate::base::id::Oid;
@@ -118,50 +116,28 @@ impl ChunkStore {
         head: Option<&Oid>,
         keep: &mut dyn FnMut(&ChunkId) -> bool,
     ) -> Result<ContainerEviction, ChunkError> {
-        let (slot, only_here) = {
-            let mut t = self.table();
-            let absent = ChunkError::NoSuchContainer(*sha256, 0);
-            let matches_head = |c: &ChunkContainer| head.is_none() || c.head.as_ref() == head;
-            let slot = t.slots.get(sha256).copied();
-            let slot = slot.filter(|s| t.containers.get(s).is_some_and(matches_head));
-            let slot = slot.ok_or(absent)?;
-            let mut present = Vec::new();
-            if let Some(c) = t.containers.get_mut(&slot) {
-                c.evicting = true;
-                present.extend(c.present());
-            }
-            let read_there = |(index, id): &(u32, ChunkId)| {
-                t.chunks.get(id)
-                    == Some(&ChunkLocation::Container {
-                        slot,
-                        index: *index,
-                    })
-            };
-            present.retain(read_there);
-            let mut ids = present.iter().map(|(_, id)| *id).collect();
-            t.relocate_to_containers(&mut ids);
-            // Keep the chunks with no copy elsewhere, in file order.
-            present.retain(|(_, id)| ids.contains(id));
-            (
-                slot,
-                present.into_iter().map(|(_, id)| id).collect::<Vec<_>>(),
-            )
-        };
+        let mut t = self.table();
+        let found =
+            (t.container_of(sha256)).filter(|(_, c)| head.is_none() || c.head.as_ref() == head);
+        let (slot, c) = found.ok_or(ChunkError::NoSuchContainer(*sha256, 0))?;
+        let is_read_here = |index, id| t.is_at(&id, ChunkLocation::Container { slot, index });
+        let read_here = c.present().filter(|(index, id)| is_read_here(*index, *id));
+        let mut only_here: Vec<_> = read_here.map(|(_, id)| id).collect();
+        t.containers.entry(slot).and_modify(|c| c.evicting = true);
+        let mut unmoved = only_here.iter().copied().collect();
+        t.relocate_to_containers(&mut unmoved);
+        // Keep the chunks with no copy elsewhere, in file order.
+        only_here.retain(|id| unmoved.contains(id));
+        drop(t);
         // The copies must be durable before the container is deleted.
         let moved = self
             .move_to_packs(guard, &only_here, keep)
             .and_then(|m| self.flush_locked(guard).map(|()| m));
         let mut t = self.table();
-        let moved = match moved {
-            Ok(moved) => moved,
-            Err(e) => {
-                if let Some(c) = t.containers.get_mut(&slot) {
-                    c.evicting = false;
-                }
-                t.prefer_container(slot);
-                return Err(e);
-            }
-        };
+        let moved = moved.inspect_err(|_| {
+            t.containers.entry(slot).and_modify(|c| c.evicting = false);
+            t.prefer_container(slot);
+        })?;
         for id in &only_here {
             if let Some(ChunkLocation::Container { slot: s, .. }) = t.chunks.get(id)
                 && *s == slot
@@ -258,26 +234,24 @@ impl ChunkStore {
     pub fn compact(&self, dead_percent: u64) -> Result<(), ChunkError> {
         let guard = &self.lock_maintenance();
         // Collect the live chunks of the packs to compact.
-        let mut dead: BTreeMap<u32, Vec<(ChunkId, ChunkLocation)>> = {
-            let mut t = self.table();
-            let is_dead = |p: &pack::ChunkPack| {
-                p.end > 8 && (p.end - 8 - p.live) * 100 > (p.end - 8) * dead_percent
-            };
-            let all = t.packs.iter().filter(|(_, p)| is_dead(p));
-            let mut dead: BTreeMap<_, _> = all.map(|(n, _)| (*n, Vec::new())).collect();
-            if dead.is_empty() {
-                return Ok(());
-            }
-            t.active = t.active.filter(|n| !dead.contains_key(n));
-            for (id, location) in &t.chunks {
-                if let ChunkLocation::Pack { pack, .. } = location
-                    && let Some(live) = dead.get_mut(pack)
-                {
-                    live.push((*id, *location));
-                }
-            }
-            dead
+        let mut t = self.table();
+        let is_dead = |p: &pack::ChunkPack| {
+            p.end > 8 && (p.end - 8 - p.live) * 100 > (p.end - 8) * dead_percent
         };
+        let all = t.packs.iter().filter(|(_, p)| is_dead(p));
+        let mut dead: BTreeMap<_, _> = all.map(|(n, _)| (*n, Vec::new())).collect();
+        if dead.is_empty() {
+            return Ok(());
+        }
+        t.active = t.active.filter(|n| !dead.contains_key(n));
+        for (id, location) in &t.chunks {
+            if let ChunkLocation::Pack { pack, at, len } = *location
+                && let Some(live) = dead.get_mut(&pack)
+            {
+                live.push((at, len, *id));
+            }
+        }
+        drop(t);
         while !dead.is_empty() {
             // Work in batches to bound disk usage: add packs until the live data exceeds half a
             // pack.
@@ -285,14 +259,11 @@ impl ChunkStore {
             while bytes <= self.pack_bytes_max / 2
                 && let Some((n, mut chunks)) = dead.pop_first()
             {
-                let place = |s: &ChunkLocation| match s {
-                    ChunkLocation::Pack { at, len, .. } => (*at, *len),
-                    ChunkLocation::Container { .. } => (0, 0),
-                };
-                chunks.sort_unstable_by_key(|(_, s)| place(s));
-                let lens = chunks.iter().map(|(_, s)| u64::from(place(s).1));
-                bytes += lens.sum::<u64>();
-                live.append(&mut chunks);
+                chunks.sort_unstable();
+                for (at, len, id) in chunks {
+                    bytes += u64::from(len);
+                    live.push((id, ChunkLocation::Pack { pack: n, at, len }));
+                }
                 batch.push(n);
             }
             self.compact_packs(guard, &batch, &live)?;
@@ -307,12 +278,10 @@ impl ChunkStore {
         packs: &[u32],
         live: &[(ChunkId, ChunkLocation)],
     ) -> Result<(), ChunkError> {
-        let moved = self.move_live_chunks(live).and_then(|()| {
-            if live.is_empty() {
-                return Ok(());
-            }
-            self.flush_locked(guard)
-        });
+        let mut moved = self.move_live_chunks(live);
+        if moved.is_ok() && !live.is_empty() {
+            moved = self.flush_locked(guard);
+        }
         let mut t = self.table();
         if moved.is_err() {
             // Restore the old location of chunks without a durable new copy.
@@ -358,10 +327,8 @@ impl ChunkStore {
         let mut kept = lock(&self.scrub);
         let path = self.dir.join("scrub");
         let mut cursor = kept.unwrap_or_else(|| {
-            let text = std::fs::read_to_string(&path);
-            text.ok()
-                .and_then(|t| ScrubCursor::parse(&t))
-                .unwrap_or(ScrubCursor::START)
+            let text = std::fs::read_to_string(&path).unwrap_or_default();
+            ScrubCursor::parse(&text).unwrap_or(ScrubCursor::START)
         });
         let mut out = ChunkScrubResult::default();
         let mut result = Ok(());
@@ -409,37 +376,29 @@ impl ChunkStore {
             ScrubCursor::Container(sha256, index) => (sha256, index),
         };
         let t = self.table();
-        let reached = |c: &&(u32, &ChunkContainer)| {
-            c.1.sha256 > sha256 || (c.1.sha256 == sha256 && from < c.1.total())
-        };
         let all = t.containers.iter().map(|(slot, c)| (*slot, c));
-        let (slot, c) = all.filter(|c| reached(&c)).min_by_key(|(_, c)| c.sha256)?;
+        let ahead = all.filter(|(_, c)| (c.sha256, c.total()) > (sha256, from));
+        let (slot, c) = ahead.min_by_key(|(_, c)| c.sha256)?;
         let from = if c.sha256 == sha256 { from } else { 0 };
-        let mut due = Vec::new();
-        for (index, id) in c.present().filter(|(n, _)| *n >= from) {
-            let Some((chunk, at)) = c.chunks.get(index as usize) else {
-                continue;
-            };
-            due.push(ScrubItem {
-                id,
-                location: ChunkLocation::Container { slot, index },
-                container: Some(c.sha256),
-                at: *at,
-                len: chunk.len,
-                after: ScrubCursor::Container(c.sha256, index + 1),
-            });
-        }
-        Some((due, ScrubCursor::Container(c.sha256, c.total())))
+        let places = (0u32..)
+            .zip(&c.chunks)
+            .filter(|(index, _)| *index >= from && c.has(*index));
+        let due = places.map(|(index, (chunk, at))| ScrubItem {
+            id: chunk.id,
+            location: ChunkLocation::Container { slot, index },
+            container: Some(c.sha256),
+            at: *at,
+            len: chunk.len,
+            after: ScrubCursor::Container(c.sha256, index + 1),
+        });
+        Some((due.collect(), ScrubCursor::Container(c.sha256, c.total())))
     }
 
     /// Returns the live chunks of a pack in offset order, using the pack index if complete.
     fn pack_scrub_items(&self, n: u32) -> Vec<ScrubItem> {
-        let (listed, mut records) = {
-            let t = self.table();
-            let Some(p) = t.packs.get(&n) else {
-                return Vec::new();
-            };
-            (p.index_len, p.pending.clone())
+        let state = (self.table().packs.get(&n)).map(|p| (p.index_len, p.pending.clone()));
+        let Some((listed, mut records)) = state else {
+            return Vec::new();
         };
         records.append(&mut pack::read_index(&self.dir, n, listed));
         let t = self.table();
@@ -455,24 +414,19 @@ impl ChunkStore {
             .iter()
             .filter(|r| !r.removed)
             .map(|r| due(r.id, r.at, r.len))
-            .filter(|d| t.chunks.get(&d.id) == Some(&d.location))
+            .filter(|d| t.is_at(&d.id, d.location))
             .collect();
         out.sort_unstable_by_key(|d| d.at);
         out.dedup_by_key(|d| d.at);
-        let bytes = out
-            .iter()
-            .map(|d| pack::FRAME_HEADER_BYTES + u64::from(d.len));
+        let bytes = out.iter().map(|d| pack::frame_bytes(d.len));
         let live = t.packs.get(&n).map_or(0, |p| p.live);
         if bytes.sum::<u64>() < live {
             // The index is damaged, so scan the table. The next open rebuilds the index.
-            let all = t
-                .chunks
-                .iter()
-                .filter_map(|(id, location)| match *location {
-                    ChunkLocation::Pack { pack, at, len } if pack == n => Some(due(*id, at, len)),
-                    _ => None,
-                });
-            out = all.collect();
+            let in_pack = |(id, location): (&ChunkId, &ChunkLocation)| match *location {
+                ChunkLocation::Pack { pack, at, len } if pack == n => Some(due(*id, at, len)),
+                _ => None,
+            };
+            out = t.chunks.iter().filter_map(in_pack).collect();
             out.sort_unstable_by_key(|d| d.at);
         }
         out
@@ -487,19 +441,14 @@ impl ChunkStore {
         out.bytes += u64::from(d.len);
         match read {
             Ok(bytes) if ChunkId::of(&bytes) == d.id => return Ok(()),
-            Err(e) if !is_damage(&e) && e.raw_os_error() != Some(Errno::IO.raw_os_error()) => {
-                return Err(e);
-            }
+            Err(e) if !is_damage(&e) && e.raw_os_error() != Some(libc::EIO) => return Err(e),
             _ => {}
         }
         // A concurrently moved or removed chunk is not damaged.
-        let is_there = {
-            let t = self.table();
-            match d.location {
-                ChunkLocation::Pack { .. } => t.chunks.get(&d.id) == Some(&d.location),
-                ChunkLocation::Container { slot, index } => {
-                    t.containers.get(&slot).is_some_and(|c| c.has(index))
-                }
+        let is_there = match d.location {
+            ChunkLocation::Pack { .. } => self.table().is_at(&d.id, d.location),
+            ChunkLocation::Container { slot, index } => {
+                (self.table().containers.get(&slot)).is_some_and(|c| c.has(index))
             }
         };
         if is_there {

@@ -33,7 +33,7 @@ impl ChunkStore {
             if !is_damaged(stored, bytes)? {
                 break;
             }
-            if self.table().chunks.get(id) == Some(&location) {
+            if self.table().is_at(id, location) {
                 self.replace_damaged(id, location, bytes)?;
             }
         }
@@ -59,11 +59,9 @@ impl ChunkStore {
             let own = self.locate_in_container(&chunked.sha256, index).ok();
             let own = own.filter(|it| (it.1, it.2, it.3) == (*chunk, at, true));
             let own = own.map(|(slot, ..)| ChunkLocation::Container { slot, index });
+            let read_own = || container::read(&self.dir, &chunked.sha256, at, chunk.len);
             if let Some(location) = own
-                && is_damaged(
-                    container::read(&self.dir, &chunked.sha256, at, chunk.len),
-                    &bytes,
-                )?
+                && is_damaged(read_own(), &bytes)?
             {
                 self.replace_damaged(&chunk.id, location, &bytes)?;
             }

@@ -3,16 +3,16 @@
 //! Invariant: an index record is written only after the frame is durable. Opening a pack verifies
 //! the frames past the indexed part and truncates a torn tail.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::disk;
-use crate::base::format;
-use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId};
+use super::{ChunkLocation, disk};
+use crate::base::io_error::ignore_not_found;
+use crate::base::{crc, format};
+use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef, take, take_u32};
 
 pub(super) const PACK_MAGIC: &[u8; 8] = b"cellfsP1";
 pub(super) const INDEX_MAGIC: &[u8; 8] = b"cellfsI1";
@@ -37,32 +37,34 @@ pub(super) struct ChunkIndexRecord {
 /// Flag in the length field marking a removal.
 const REMOVED_FLAG: u32 = 1 << 31;
 
+/// Returns the size of the frame for a chunk of `len` bytes.
+pub(super) fn frame_bytes(len: u32) -> u64 {
+    FRAME_HEADER_BYTES + u64::from(len)
+}
+
 impl ChunkIndexRecord {
-    pub(super) fn frame_len(&self) -> u64 {
-        FRAME_HEADER_BYTES + u64::from(self.len)
+    /// Returns the offset after the frame.
+    pub(super) fn end(&self) -> u64 {
+        u64::from(self.at) + frame_bytes(self.len)
+    }
+
+    pub(super) fn location(&self, pack: u32) -> ChunkLocation {
+        let (at, len) = (self.at, self.len);
+        ChunkLocation::Pack { pack, at, len }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let begin = out.len();
-        out.extend_from_slice(&self.id.0);
-        out.extend_from_slice(&self.at.to_le_bytes());
-        let gone = if self.removed { REMOVED_FLAG } else { 0 };
-        out.extend_from_slice(&(self.len | gone).to_le_bytes());
-        let crc = crc32fast::hash(out.get(begin..).unwrap_or_default());
-        out.extend_from_slice(&crc.to_le_bytes());
+        let flag = if self.removed { REMOVED_FLAG } else { 0 };
+        let numbers = [self.at, self.len | flag].map(u32::to_le_bytes);
+        crc::append_record(out, &[&self.id.0, numbers.as_flattened()]);
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (body, crc) = bytes.split_last_chunk::<4>()?;
-        if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-            return None;
-        }
-        let (id, body) = body.split_first_chunk::<32>()?;
-        let (at, body) = body.split_first_chunk::<4>()?;
-        let len = u32::from_le_bytes(*body.first_chunk::<4>()?);
+        let body = &mut crc::verify_record(bytes)?;
+        let (id, at, len) = (take(body)?, take_u32(body)?, take_u32(body)?);
         let r = Self {
             id: ChunkId(*id),
-            at: u32::from_le_bytes(*at),
+            at,
             len: len & !REMOVED_FLAG,
             removed: len & REMOVED_FLAG != 0,
         };
@@ -78,19 +80,15 @@ pub(super) fn encode_records(records: &[ChunkIndexRecord]) -> Vec<u8> {
 
 pub(super) fn encode_frame_header(id: &ChunkId, len: u32) -> [u8; HEAD_BYTES] {
     let mut out = [0; HEAD_BYTES];
-    out[..32].copy_from_slice(&id.0);
-    out[32..36].copy_from_slice(&len.to_le_bytes());
+    out[..36].copy_from_slice(&ChunkRef { id: *id, len }.encode());
     let crc = crc32fast::hash(&out[..36]);
     out[36..].copy_from_slice(&crc.to_le_bytes());
     out
 }
 
 pub(super) fn decode_frame_header(head: &[u8; HEAD_BYTES]) -> Option<(ChunkId, u32)> {
-    let (body, crc) = head.split_last_chunk::<4>()?;
-    let (id, len) = body.split_first_chunk::<32>()?;
-    let len = u32::from_le_bytes(*len.first_chunk()?);
-    let whole = crc32fast::hash(body) == u32::from_le_bytes(*crc);
-    (whole && (1..=CHUNK_BYTES_MAX).contains(&len)).then_some((ChunkId(*id), len))
+    let ChunkRef { id, len } = ChunkRef::decode(&mut crc::verify_record(head)?)?;
+    (1..=CHUNK_BYTES_MAX).contains(&len).then_some((id, len))
 }
 
 pub(super) fn pack_path(dir: &Path, n: u32) -> PathBuf {
@@ -184,36 +182,19 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<Chun
     if size < 8 || file.read_exact_at(&mut magic, 0).is_err() || magic != *PACK_MAGIC {
         return Ok(None);
     }
-    let bytes = match fs::read(&index) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-        other => other?,
-    };
-    let mut records = Vec::new();
+    let bytes = ignore_not_found(fs::read(&index))?;
+    // The records after a truncation of the pack are dropped, because new frames reuse the offsets.
+    let mut records: Vec<_> = decode_index(&bytes)
+        .take_while(|r| r.end() <= size)
+        .collect();
     let mut pack = ChunkPack {
-        durable: 8,
+        durable: records.iter().map(ChunkIndexRecord::end).max().unwrap_or(8),
+        index_len: (8 + records.len() * RECORD_BYTES) as u64,
         ..ChunkPack::default()
     };
-    if let Some(body) = bytes.strip_prefix(INDEX_MAGIC.as_slice()) {
-        pack.index_len = 8;
-        for r in body.chunks(RECORD_BYTES) {
-            let Some(r) = ChunkIndexRecord::decode(r) else {
-                break;
-            };
-            let end = u64::from(r.at) + r.frame_len();
-            if end > size {
-                // The pack was truncated. Drop the remaining records, because new frames will reuse
-                // the offsets.
-                break;
-            }
-            pack.index_len += RECORD_BYTES as u64;
-            pack.durable = pack.durable.max(end);
-            records.push(r);
-        }
-    }
-    if pack.index_len == 0 {
+    if !bytes.starts_with(INDEX_MAGIC) {
         let index_file = disk::create(&index)?;
         disk::write(&index, &index_file, INDEX_MAGIC, 0)?;
-        pack.index_len = 8;
     } else {
         let index_file = disk::open(&index)?;
         if pack.index_len < bytes.len() as u64 {
@@ -231,17 +212,12 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<Chun
         let Some((id, len)) = decode_frame_header(&head) else {
             break;
         };
-        let (begin, end) = (
-            pack.end + FRAME_HEADER_BYTES,
-            pack.end + FRAME_HEADER_BYTES + u64::from(len),
-        );
-        let (Some(bytes), Ok(at)) = (bytes.get_mut(..len as usize), u32::try_from(pack.end)) else {
+        let end = pack.end + frame_bytes(len);
+        let Some(at) = u32::try_from(pack.end).ok().filter(|_| end <= size) else {
             break;
         };
-        if end > size {
-            break;
-        }
-        file.read_exact_at(bytes, begin)?;
+        let bytes = &mut bytes[..len as usize];
+        file.read_exact_at(bytes, pack.end + FRAME_HEADER_BYTES)?;
         if ChunkId::of(bytes) == id {
             pack.pending.push(ChunkIndexRecord {
                 id,
@@ -266,20 +242,16 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<Chun
 pub(super) fn read_index(dir: &Path, n: u32, index_len: u64) -> Vec<ChunkIndexRecord> {
     let bytes = fs::read(index_path(dir, n)).unwrap_or_default();
     let index_len = usize::try_from(index_len).unwrap_or(usize::MAX);
-    let bytes = bytes.get(..index_len).unwrap_or(&bytes);
+    decode_index(bytes.get(..index_len).unwrap_or(&bytes)).collect()
+}
+
+fn decode_index(bytes: &[u8]) -> impl Iterator<Item = ChunkIndexRecord> {
     let body = bytes.strip_prefix(INDEX_MAGIC.as_slice()).unwrap_or(&[]);
-    body.chunks(RECORD_BYTES)
-        .map_while(ChunkIndexRecord::decode)
-        .collect()
+    let records = body.chunks(RECORD_BYTES);
+    records.map_while(ChunkIndexRecord::decode)
 }
 
 /// Reads a chunk from a pack without verification.
 pub(super) fn read(dir: &Path, n: u32, at: u32, len: u32) -> io::Result<Vec<u8>> {
-    let file = File::open(pack_path(dir, n))?;
-    let mut bytes = vec![0; len as usize];
-    file.read_exact_at(&mut bytes, u64::from(at) + FRAME_HEADER_BYTES)?;
-    Ok(bytes)
+    disk::read(&pack_path(dir, n), u64::from(at) + FRAME_HEADER_BYTES, len)
 }
-
-/// Packs by number.
-pub(super) type ChunkPackMap = BTreeMap<u32, ChunkPack>;

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use crate::base::io_error::ignore_not_found;
 use crate::base::sync::lock;
 use crate::storage::chunk::{CHUNK_BYTES_MAX, ChunkId};
 
@@ -36,13 +37,13 @@ impl PartialChunks {
     #[must_use]
     pub fn has(&self, id: &ChunkId) -> bool {
         let names = lock(&self.names);
-        !names.is_empty() && names.contains(&file_name(id))
+        !names.is_empty() && names.contains(&id.to_string())
     }
 
     /// Returns the beginning of a chunk, which is empty if there is none.
     #[must_use]
     pub fn read(&self, id: &ChunkId) -> Vec<u8> {
-        let (file, mut bytes) = (File::open(self.dir.join(file_name(id))), Vec::new());
+        let (file, mut bytes) = (File::open(self.dir.join(id.to_string())), Vec::new());
         let read = file.and_then(|it| it.take(CHUNK_BYTES_MAX.into()).read_to_end(&mut bytes));
         read.map_or_else(|_| Vec::new(), |_| bytes)
     }
@@ -52,14 +53,11 @@ impl PartialChunks {
     /// # Errors
     /// Fails on an I/O error.
     pub fn save(&self, id: &ChunkId, bytes: &[u8]) -> io::Result<()> {
-        let (name, mut names) = (file_name(id), lock(&self.names));
+        let (name, mut names) = (id.to_string(), lock(&self.names));
         fs::create_dir_all(&self.dir)?;
         let mut options = File::options();
-        let file = options
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(self.dir.join(&name))?;
+        options.write(true).create(true).truncate(false);
+        let file = options.open(self.dir.join(&name))?;
         if !names.contains(&name) {
             names.push_back(name);
         }
@@ -71,7 +69,7 @@ impl PartialChunks {
     /// Removes the beginning of a chunk, if there is one.
     pub fn remove(&self, id: &ChunkId) {
         if self.has(id) {
-            let (name, mut names) = (file_name(id), lock(&self.names));
+            let (name, mut names) = (id.to_string(), lock(&self.names));
             names.retain(|it| *it != name);
             let _found_again_at_the_next_start = fs::remove_file(self.dir.join(name));
         }
@@ -84,15 +82,8 @@ impl PartialChunks {
     pub fn clear(&self) -> io::Result<()> {
         let mut names = lock(&self.names);
         names.clear();
-        match fs::remove_dir_all(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        ignore_not_found(fs::remove_dir_all(&self.dir))
     }
-}
-
-fn file_name(id: &ChunkId) -> String {
-    data_encoding::HEXLOWER.encode(&id.0)
 }
 
 #[cfg(test)]

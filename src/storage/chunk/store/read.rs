@@ -66,29 +66,21 @@ impl ChunkStore {
     #[must_use]
     pub fn container_head(&self, sha256: &Sha256) -> Option<Oid> {
         self.cache_head_id(sha256);
-        let t = self.table();
-        t.containers.get(t.slots.get(sha256)?)?.head
+        self.table().container_of(sha256)?.1.head
     }
 
     /// Returns whether a complete or partial container with the given chunk list exists.
     #[must_use]
     pub fn has_container(&self, sha256: &Sha256, chunks: &[ChunkRef]) -> bool {
-        let t = self.table();
-        let slot = t.slots.get(sha256);
-        let found = slot.and_then(|s| t.containers.get(s));
-        found.is_some_and(|c| !c.evicting && c.has_chunk_list(chunks))
+        (self.table().container_of(sha256))
+            .is_some_and(|(_, c)| !c.evicting && c.has_chunk_list(chunks))
     }
 
     /// Computes and caches the manifest head id of a container. See [`manifest::head_id`].
     pub(super) fn cache_head_id(&self, sha256: &Sha256) {
-        let (slot, chunked) = {
-            let t = self.table();
-            let slot = t.slots.get(sha256).copied();
-            let found = slot.and_then(|s| Some((s, t.containers.get(&s)?)));
-            match found.filter(|(_, c)| c.head.is_none()) {
-                Some((slot, c)) => (slot, c.to_chunked_file()),
-                None => return,
-            }
+        let (slot, chunked) = match self.table().container_of(sha256) {
+            Some((slot, c)) if c.head.is_none() => (slot, c.to_chunked_file()),
+            _ => return,
         };
         let head = manifest::head_id(&chunked);
         if let Some(c) = self.table().containers.get_mut(&slot) {
@@ -102,9 +94,8 @@ impl ChunkStore {
         accept: impl Fn(&ChunkContainer) -> bool,
     ) -> Result<Option<(File, bool)>, ChunkError> {
         let t = self.table();
-        let slot = t.slots.get(sha256).copied();
-        let found = slot.and_then(|s| t.containers.get(&s));
-        let Some(c) = found.filter(|c| !c.evicting && accept(c)) else {
+        let found = t.container_of(sha256);
+        let Some((_, c)) = found.filter(|(_, c)| !c.evicting && accept(c)) else {
             return Ok(None);
         };
         let file = File::open(container::data_path(&self.dir, sha256));
@@ -156,15 +147,6 @@ impl ChunkStore {
         out
     }
 
-    /// Reads a required chunk and checks the length.
-    fn read_required(&self, chunk: &ChunkRef) -> Result<Vec<u8>, ChunkError> {
-        let bytes = self.read(&chunk.id)?.ok_or(ChunkError::Missing(chunk.id))?;
-        if bytes.len() != chunk.len as usize {
-            return Err(ChunkError::Mismatch(chunk.id));
-        }
-        Ok(bytes)
-    }
-
     /// Writes a chunk to `to` at offset `at`. Zero chunks are skipped, so the range must be a hole.
     ///
     /// # Errors
@@ -173,7 +155,10 @@ impl ChunkStore {
         if is_zero_chunk(&chunk.id) && chunk.len == CHUNK_BYTES_MAX {
             return Ok(());
         }
-        let bytes = self.read_required(chunk)?;
+        let bytes = self.read(&chunk.id)?.ok_or(ChunkError::Missing(chunk.id))?;
+        if bytes.len() != chunk.len as usize {
+            return Err(ChunkError::Mismatch(chunk.id));
+        }
         if bytes.iter().all(|b| *b == 0) {
             return Ok(());
         }

@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::container::{self, ChunkContainer};
+use super::disk;
 use super::pack::{self, ChunkIndexRecord};
 use super::read::is_zero_chunk;
 use crate::storage::chunk::manifest::PositionedChunk;
@@ -32,8 +33,7 @@ struct ChunkPlaces {
 }
 
 fn read_verified(path: &Path, at: u64, chunk: &ChunkRef) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; chunk.len as usize];
-    File::open(path).ok()?.read_exact_at(&mut bytes, at).ok()?;
+    let bytes = disk::read(path, at, chunk.len).ok()?;
     (ChunkId::of(&bytes) == chunk.id).then_some(bytes)
 }
 
@@ -57,11 +57,11 @@ fn list_pack(path: &Path) -> Vec<(ChunkId, u64)> {
             && let Some((id, len)) = read_frame(at)
         {
             chunks.push((id, at + pack::FRAME_HEADER_BYTES));
-            at += pack::FRAME_HEADER_BYTES + u64::from(len);
+            at += pack::frame_bytes(len);
         }
         if let Some(record) = record {
             chunks.push((record.id, u64::from(record.at) + pack::FRAME_HEADER_BYTES));
-            at = u64::from(record.at) + record.frame_len();
+            at = record.end();
         }
     }
     chunks

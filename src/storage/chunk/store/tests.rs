@@ -4,6 +4,7 @@ mod crash;
 mod false_hashes;
 mod read;
 mod regressions;
+pub(super) mod tape;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +13,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use proptest::prelude::*;
 use testkit::noise;
 
-use super::disk::tape;
+use super::maintenance::DamagedChunk;
 use super::*;
 use crate::storage::chunk::cut;
 use crate::storage::chunk::{ChunkRef, ChunkedFile};

@@ -70,8 +70,9 @@ fn find_base(repo: &BareRepo, file: &SavedFile, len: u64) -> Option<Oid> {
     let mut commits = std::iter::successors(read_links(repo, &file.parent).ok(), |commit| {
         read_links(repo, commit.parents.first()?).ok()
     });
-    let with_size_gap = |(id, is_tree): (Oid, bool)| {
-        let gap = (!is_tree).then(|| repo.size(&id).ok())??.abs_diff(len);
+    let with_size_gap = |(id, kind): (Oid, ObjectKind)| {
+        let size = (kind == ObjectKind::Blob).then(|| repo.size(&id).ok())??;
+        let gap = size.abs_diff(len);
         (gap <= len / 4).then_some((gap, id))
     };
     let mut before = read_directory(repo, commits.next()?.tree, path).unwrap_or_default();

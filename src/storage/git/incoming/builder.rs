@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{BUFFERED_BLOB_BYTES_MAX, IncomingError, OBJECTS_MAX, QuarantinedPack, format_error};
+use super::{BUFFERED_BLOB_BYTES_MAX, IncomingError, QuarantinedPack, check_count, format_error};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::id::Oid;
 use crate::storage::git::check;
@@ -36,11 +36,8 @@ impl QuarantineBuilder {
     /// # Errors
     /// Fails on an I/O error or an impossible count.
     pub fn new(repo: &BareRepo, count: u32) -> Result<Self, IncomingError> {
-        if count == 0 || count > OBJECTS_MAX {
-            return Err(format_error(format!("{count} objects")));
-        }
         Ok(Self {
-            writer: PackWriter::create(&repo.incoming_dir(), count)?,
+            writer: PackWriter::create(&repo.incoming_dir(), check_count(count)?)?,
             ids: BTreeSet::new(),
             structure: MemoryStore::default(),
             structure_bytes: 0,

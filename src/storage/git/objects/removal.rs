@@ -17,18 +17,12 @@ pub struct RemovedObjects {
 }
 
 /// A store whose commits end at the cuts, even if the older commits are still stored.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct CutStore<'a> {
     /// The store.
     pub objs: &'a dyn ObjectStore,
     /// The cut edges.
     pub removed: &'a RemovedObjects,
-}
-
-impl std::fmt::Debug for CutStore<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CutStore").finish_non_exhaustive()
-    }
 }
 
 impl ObjectStore for CutStore<'_> {
@@ -50,21 +44,13 @@ impl ObjectStore for CutStore<'_> {
 }
 
 /// A store that reads purged blobs as empty. For computations whose result omits those blobs.
+#[derive(Debug)]
 pub struct RedactedStore(pub Arc<dyn ObjectStore>);
-
-impl std::fmt::Debug for RedactedStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RedactedStore").finish_non_exhaustive()
-    }
-}
 
 impl ObjectStore for RedactedStore {
     fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         match self.0.find(id) {
-            Err(ObjectError::Purged(_)) => Ok(Some(GitObject {
-                kind: ObjectKind::Blob,
-                data: Arc::default(),
-            })),
+            Err(ObjectError::Purged(_)) => Ok(Some(GitObject::new(ObjectKind::Blob, Vec::new()))),
             found => found,
         }
     }

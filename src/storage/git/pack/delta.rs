@@ -5,6 +5,8 @@
 
 use std::io;
 
+use crate::base::limit::OBJECT_BYTES_MAX;
+
 /// The most literal bytes in one instruction.
 const INSERTED_BYTES_MAX: usize = 0x7f;
 /// The most copied bytes in one instruction.
@@ -58,7 +60,7 @@ pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> 
 }
 
 /// Reconstructs an object.
-pub(super) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
+pub(in crate::storage::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
     try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
 }
 
@@ -69,6 +71,9 @@ fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
         Some(digits.fold(0, |size, it| size << 7 | usize::from(it & 0x7f)))
     };
     let (base_len, len) = (read_size()?, read_size()?);
+    if base_len != base.len() || len as u64 > OBJECT_BYTES_MAX {
+        return None;
+    }
     let mut out = Vec::with_capacity(len.min(base.len() + delta.len()));
     while let Some(&flags) = delta.split_off_first() {
         let mut read_number = |bits: std::ops::Range<u8>| {
@@ -83,31 +88,17 @@ fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
         let bytes = if flags < 0x80 {
             delta.split_off(..usize::from(flags))?
         } else {
-            let (from, count) = (read_number(0..4)?, read_number(4..7)?);
-            let count = if count == 0 {
-                IMPLIED_COPY_BYTES
-            } else {
-                count
-            };
-            base.get(from..from + count)?
+            match (read_number(0..4)?, read_number(4..7)?) {
+                (from, 0) => base.get(from..from + IMPLIED_COPY_BYTES)?,
+                (from, count) => base.get(from..from + count)?,
+            }
         };
         if bytes.len() > len - out.len() {
             return None;
         }
         out.extend_from_slice(bytes);
     }
-    (base_len == base.len() && out.len() == len).then_some(out)
-}
-
-/// Appends how many bytes before a delta's entry its base begins.
-pub(super) fn write_distance(mut distance: u64, out: &mut Vec<u8>) {
-    let mut digits = vec![distance.to_le_bytes()[0] & 0x7f];
-    while distance >= 0x80 {
-        // Each further digit counts from one, so that no number has two encodings.
-        distance = (distance >> 7) - 1;
-        digits.push(distance.to_le_bytes()[0] | 0x80);
-    }
-    out.extend(digits.iter().rev());
+    (out.len() == len).then_some(out)
 }
 
 #[cfg(test)]

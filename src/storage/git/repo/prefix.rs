@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::{BareRepo, store_error};
+use super::BareRepo;
 use crate::base::id::Oid;
 use crate::base::sync::read_lock;
 use crate::storage::git::objects::ObjectError;
@@ -16,11 +16,8 @@ impl BareRepo {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn find_by_prefix(&self, hex: &str) -> Result<Vec<Oid>, ObjectError> {
-        let hex = hex.to_ascii_lowercase();
-        if hex.len() < PREFIX_DIGITS_MIN {
-            return Ok(Vec::new());
-        }
-        let Ok(prefix) = gix::hash::Prefix::from_hex(&hex) else {
+        let prefix = gix::hash::Prefix::from_hex(&hex.to_ascii_lowercase()).ok();
+        let Some(prefix) = prefix.filter(|_| hex.len() >= PREFIX_DIGITS_MIN) else {
             return Ok(Vec::new());
         };
         let fits = |id: &&Oid| prefix.cmp_oid(id).is_eq();
@@ -38,7 +35,7 @@ impl BareRepo {
         let found = self.search_packs(|h| {
             let mut all = HashSet::new();
             h.lookup_prefix(prefix, Some(&mut all))
-                .map_err(|e| store_error("looking for ids")(e.to_string().into()))?;
+                .map_err(|e| ObjectError::store("looking for ids", e))?;
             Ok(Some(all))
         })?;
         out.extend(found.into_iter().flatten());

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use super::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
+use crate::base::io_error::ignore_not_found;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::storage::git::objects::{
     GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
@@ -28,10 +29,7 @@ pub(super) struct RepoRemovals {
 
 impl RepoRemovals {
     pub(super) fn load(repo: &Path) -> io::Result<Self> {
-        let text = match std::fs::read(repo.join(SHALLOW_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            text => text?,
-        };
+        let text = ignore_not_found(std::fs::read(repo.join(SHALLOW_FILE)))?;
         let ids = text.split(|byte| *byte == b'\n');
         Ok(Self {
             shallow: RwLock::new(ids.filter_map(|hex| Oid::from_hex(hex).ok()).collect()),
