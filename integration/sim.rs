@@ -113,6 +113,7 @@ fn run_to_convergence(w: &mut SimWorld) -> Result<SimReport, String> {
                 check::final_invariants(w)?;
                 let mut report = w.report;
                 report.commits = before;
+                report.actions = w.ledger.count_actions();
                 report.agreed_after = at - busy;
                 return Ok(report);
             }
@@ -151,6 +152,9 @@ fn run_all(seeds: std::ops::Range<u64>) -> (u64, SimReport) {
                             sum.0 += 1;
                             sum.1.steps += r.steps;
                             sum.1.commits += r.commits;
+                            for (total, count) in sum.1.actions.iter_mut().zip(r.actions) {
+                                *total += count;
+                            }
                             sum.1.frontier_max = sum.1.frontier_max.max(r.frontier_max);
                             sum.1.agreed_after = sum.1.agreed_after.max(r.agreed_after);
                         }
@@ -184,6 +188,9 @@ fn fixed_seeds_keep_all_promises() {
     println!("{runs} runs, {} steps, {} commits", r.steps, r.commits);
     assert_eq!(runs, count);
     assert!(r.frontier_max > 3, "nothing was ever written at once");
+    for (kind, actions) in author::ACTION_KINDS.iter().zip(r.actions) {
+        assert!(actions > 0, "no run had the operation {kind:?}");
+    }
 }
 
 #[test]

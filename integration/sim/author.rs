@@ -25,6 +25,10 @@ use testkit::SeededRng;
 const NAMES: [&str; 4] = ["p", "q", "d", "e"];
 const LINES: usize = 6;
 const DEPTH_MAX: usize = 4;
+/// The kinds of operations. The note of an operation starts with its kind.
+pub(super) const ACTION_KINDS: [&str; 7] = [
+    "write", "create", "delete", "rename", "make", "save", "remove",
+];
 
 /// A user operation, as journal patches and as commit changes.
 #[derive(Debug, Clone, Default)]

@@ -11,7 +11,7 @@ use cellfs::storage::git::closure;
 use cellfs::storage::git::objects::ObjectStore;
 use cellfs::volume::view::HeadInfo;
 
-use super::author::{UserAction, text, tokens, tree};
+use super::author::{ACTION_KINDS, UserAction, text, tokens, tree};
 use super::node::SimMachine;
 use super::plan::Ms;
 use super::world::SimWorld;
@@ -43,6 +43,12 @@ impl SimLedger {
 
     pub(super) fn tries(&self) -> usize {
         self.tried.len()
+    }
+
+    /// Counts the attempted commits for each of [`ACTION_KINDS`].
+    pub(super) fn count_actions(&self) -> [usize; ACTION_KINDS.len()] {
+        let notes = || self.tried.values().map(|(_, act)| &act.note);
+        ACTION_KINDS.map(|kind| notes().filter(|note| note.starts_with(kind)).count())
     }
 
     pub(super) fn acknowledged(&mut self, m: usize, now: Ms, act: &UserAction) {

@@ -13,7 +13,7 @@ use cellfs::network::replicator::machine::{MembershipOracle, ReplicationEffect, 
 use cellfs::volume::VolumeResult;
 use testkit::SeededRng;
 
-use super::author::UserAction;
+use super::author::{ACTION_KINDS, UserAction};
 use super::check::SimLedger;
 use super::disk::{SharedObjectPool, SimDisk, SimDiskImage};
 use super::node::{SimGossipState, SimMachine, SimMembership, frontier};
@@ -119,6 +119,8 @@ pub(super) struct SimReport {
     pub(super) trace: u64,
     pub(super) steps: u64,
     pub(super) commits: u64,
+    /// The number of operations for each of [`ACTION_KINDS`].
+    pub(super) actions: [usize; ACTION_KINDS.len()],
     pub(super) crashes: u64,
     pub(super) frontier_max: usize,
     /// Time from the end of writing to convergence.

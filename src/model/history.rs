@@ -20,6 +20,7 @@ use crate::base::sync::lock;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::commit;
 use crate::model::record::commit::RecordCommit;
+use crate::model::record::model::{FileKind, TypedBlob};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordError, RecordStore};
 use crate::storage::chunk::manifest;
@@ -41,8 +42,6 @@ mod timeline;
 mod version;
 
 pub use error::HistoryError;
-pub use log::LocalLogEntry;
-pub use timeline::CommitOrigin;
 
 /// Result of a history query.
 pub type HistoryResult<T> = Result<T, HistoryError>;
@@ -106,6 +105,7 @@ pub struct HistoryTip {
     pub stage: Arc<MemoryStore>,
 }
 
+#[derive(Debug)]
 struct HistoryCaches {
     /// Keyed also by the repository's count of prunes, which change the parents of commits.
     commits: Mutex<LruCache<(u64, Oid), Arc<HistoryCommit>>>,
@@ -117,16 +117,10 @@ struct HistoryCaches {
 }
 
 /// The history of a volume. Clones share the caches.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct VolumeHistory {
     repo: Arc<BareRepo>,
     caches: Arc<HistoryCaches>,
-}
-
-impl std::fmt::Debug for VolumeHistory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("VolumeHistory").finish_non_exhaustive()
-    }
 }
 
 impl VolumeHistory {
@@ -174,35 +168,30 @@ impl VolumeHistory {
         if let Some(s) = lock().get(&key) {
             return Ok(s.clone());
         }
-        let step = Arc::new(HistoryCommit::from(commit::decode(
-            &StoredHistory(&self.repo),
-            id,
-        )?));
+        let commit = commit::decode(&StoredHistory(&self.repo), id)?;
+        let step = Arc::new(HistoryCommit::from(commit));
         lock().put(key, step.clone());
         Ok(step)
     }
 
-    /// Returns the size of an object on disk or in `stage`, or 0 for purged content.
-    ///
-    /// # Errors
-    /// Fails if the object is missing.
-    pub fn size(&self, stage: &MemoryStore, id: &Oid) -> HistoryResult<u64> {
-        if let Some(o) = stage.staged(id) {
+    /// Returns the size of content on disk or in `stage`. Purged content, an invalid manifest head
+    /// and a type without bytes have the size 0.
+    fn content_size(&self, stage: &MemoryStore, (kind, blob): TypedBlob) -> HistoryResult<u64> {
+        match kind {
+            FileKind::File | FileKind::Symlink => {}
+            FileKind::Large => {
+                let head = stage.get(&blob, ObjectKind::Blob)?;
+                return Ok(manifest::parse_head(&head).map_or(0, |h| h.len));
+            }
+            _ => return Ok(0),
+        }
+        if let Some(o) = stage.staged(&blob) {
             return Ok(o.data.len() as u64);
         }
-        match self.repo.size(id) {
+        match self.repo.size(&blob) {
             Err(ObjectError::Purged(_)) => Ok(0),
             size => Ok(size?),
         }
-    }
-
-    /// Returns the size of a large file, or 0 if `head` is not a valid manifest head.
-    ///
-    /// # Errors
-    /// Fails if the object is missing.
-    pub fn large_size(&self, stage: &MemoryStore, head: &Oid) -> HistoryResult<u64> {
-        let head = stage.get(head, ObjectKind::Blob)?;
-        Ok(manifest::parse_head(&head).map_or(0, |h| h.len))
     }
 }
 

@@ -19,10 +19,9 @@ use crate::base::sync::lock;
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::RecordStore;
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::{FileKind, FileVersion, Record};
 use crate::model::record::state::{NameEntry, RecordState};
 use crate::model::record::trie;
-use crate::model::record::trie::key::TrieKey;
 
 /// A name that several versions claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -78,7 +77,7 @@ pub(super) fn path_of(
     let mut at = dir;
     let mut visited = BTreeSet::new();
     while at != FileId::ROOT && visited.insert(at) {
-        let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
+        let Some(place) = state.name_entry(src, at)? else {
             break;
         };
         names.push(place.name);
@@ -93,21 +92,20 @@ type NameInDirs = (Vec<FileId>, EntryName);
 
 /// Returns the names that may have conflict copies.
 fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeSet<NameInDirs>> {
-    let all = TrieKey::of_id(FileId::ROOT);
     let mut found: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
-    trie::visit::<Record>(src, state.ids, &all, 0, &mut |r| {
+    trie::visit_all::<Record>(src, state.ids, &mut |r| {
         let Some(place) = r.visible_location() else {
             return;
         };
         let at = place.stamp.dot();
-        let marked = |c: &crate::model::record::model::FileVersion| c.copy_at.contains(&at);
+        let marked = |c: &FileVersion| c.copy_at.contains(&at);
         let content = r.visible_versions();
-        if r.kind() != Some(FileKind::Dir) && (content.len() > 1 || content.iter().any(marked)) {
+        if !r.is_dir() && (content.len() > 1 || content.iter().any(marked)) {
             found.insert((place.parent, place.name.clone()));
         }
     })?;
     let mut last: Option<NameEntry> = None;
-    trie::visit::<NameEntry>(src, state.names, &all, 0, &mut |p| {
+    trie::visit_all::<NameEntry>(src, state.names, &mut |p| {
         let same = |l: &NameEntry| l.parent == p.parent && l.name == p.name;
         if last.as_ref().is_some_and(same) {
             found.insert((p.parent, p.name.clone()));
@@ -153,6 +151,7 @@ pub(super) fn stamp_of(
 
 /// A name and the entries competing for the name.
 pub(super) struct ContestedName {
+    dir: VolumePath,
     pub(super) path: VolumePath,
     pub(super) shown: Vec<VisibleEntry>,
     stamps: Vec<Option<Stamp>>,
@@ -174,8 +173,10 @@ impl ContestedName {
         for s in &shown {
             stamps.push(stamp_of(src, state, s)?);
         }
+        let dir = path_of(src, state, dir)?;
         Ok(Self {
-            path: path_of(src, state, dir)?.join(name),
+            path: dir.join(name),
+            dir,
             shown,
             stamps,
         })
@@ -193,27 +194,16 @@ impl ContestedName {
     ) -> HistoryResult<PathConflict> {
         let mut main = None;
         let mut copies = Vec::new();
-        let dir = self.path.as_bytes();
-        let dir = VolumePath::new(match dir.iter().rposition(|b| *b == b'/') {
-            Some(at) => dir.get(..at).unwrap_or_default(),
-            None => b"",
-        })
-        .unwrap_or_default();
         for (s, stamp) in self.shown.into_iter().zip(self.stamps) {
             let author = stamp.and_then(|at| authors.get(&at.dot()).cloned());
             let (node, name) = author.unwrap_or_default();
-            let ms = stamp.map_or(0, |at| history.time_of(at).ms);
             let version = PathConflictVersion {
-                path: dir.join(&s.name),
+                path: self.dir.join(&s.name),
                 kind: kind_name(s.kind),
                 node,
                 name,
-                time: i64::try_from(ms / 1000).unwrap_or(0),
-                size: match s.kind {
-                    FileKind::Large => history.large_size(&now.stage, &s.blob)?,
-                    FileKind::File | FileKind::Symlink => history.size(&now.stage, &s.blob)?,
-                    _ => 0,
-                },
+                time: stamp.map_or(0, |at| history.time_of(at).seconds()),
+                size: history.content_size(&now.stage, s.content())?,
             };
             match s.role {
                 EntryRole::Main => main = Some(version),
@@ -235,12 +225,10 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if the records cannot be read.
     pub fn conflicts(&self, now: &HistoryTip) -> HistoryResult<Arc<Vec<PathConflict>>> {
+        if let Some((state, all)) = &*lock(&self.caches.conflicts)
+            && *state == now.state
         {
-            if let Some((state, all)) = &*lock(&self.caches.conflicts)
-                && *state == now.state
-            {
-                return Ok(all.clone());
-            }
+            return Ok(all.clone());
         }
         let src = self.source(&*now.stage);
         let mut claimed = Vec::new();
@@ -251,8 +239,7 @@ impl VolumeHistory {
             }
         }
         let all = Arc::new(self.describe_conflicts(now, claimed)?);
-        let mut kept = lock(&self.caches.conflicts);
-        *kept = Some((now.state, all.clone()));
+        *lock(&self.caches.conflicts) = Some((now.state, all.clone()));
         Ok(all)
     }
 
@@ -266,8 +253,7 @@ impl VolumeHistory {
         let steps = self.commits_by_stamp(&now.heads, &stamps.copied().collect())?;
         let mut authors = BTreeMap::new();
         for (dot, step) in steps {
-            let o = self.origin(&step);
-            authors.insert(dot, (o.node.to_string(), o.name.unwrap_or_default()));
+            authors.insert(dot, (step.node.to_string(), self.node_name(&step)));
         }
         let mut out = Vec::with_capacity(claimed.len());
         for c in claimed {

@@ -62,14 +62,9 @@ impl VolumeHistory {
 
     /// Turns the error for something unknown into one that names the cut as a possible cause.
     pub(super) fn blame_cut(&self, now: &HistoryTip, error: HistoryError) -> HistoryError {
+        let is_id_byte = |b: u8| b.is_ascii_hexdigit() || b"._-\"".contains(&b);
         let what = match &error {
-            HistoryError::NoSpec(spec)
-                if spec
-                    .bytes()
-                    .all(|b| b.is_ascii_hexdigit() || b"._-\"".contains(&b)) =>
-            {
-                spec.clone()
-            }
+            HistoryError::NoSpec(spec) if spec.bytes().all(is_id_byte) => spec.clone(),
             HistoryError::NoPath(path) => path.to_string(),
             _ => return error,
         };
@@ -93,9 +88,9 @@ impl VolumeHistory {
     /// Walks the history, and then the local history and the kept snapshots.
     pub(super) fn walk_with_snapshots(&self, now: &HistoryTip) -> HistoryResult<HistoryWalk<'_>> {
         let snapshots = self.kept_snapshots(now)?.into_iter().map(|it| it.id);
-        self.walk(&Vec::from_iter(
-            self.all_tips(now).into_iter().chain(snapshots),
-        ))
+        let mut tips = self.all_tips(now);
+        tips.extend(snapshots);
+        self.walk(&tips)
     }
 
     /// Returns the state at a time before the cut, or `None` for a later time.

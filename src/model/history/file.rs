@@ -10,14 +10,14 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::conflicts::path_of;
-use super::snapshot::{SnapshotDirId, VolumeSnapshot};
+use super::snapshot::VolumeSnapshot;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::git_import::PATH_BIT;
 use crate::model::record::RecordStore;
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::{FileKind, FileMetadata, LwwRegister, Record};
 use crate::model::record::state::RecordState;
 
 /// A commit's effect on a file.
@@ -103,6 +103,13 @@ struct FollowedFile {
     done: bool,
 }
 
+impl FollowedFile {
+    /// Returns whether the branch of a commit has allocated the file's id.
+    fn is_from_branch_of(&self, step: &HistoryCommit) -> bool {
+        self.id.branch & PATH_BIT == 0 && self.id.branch == step.stamp.branch.0
+    }
+}
+
 impl VolumeHistory {
     /// Returns the events of the file at `path`, newest first. For a vacant path, follows the last
     /// file at the path.
@@ -132,10 +139,8 @@ impl VolumeHistory {
             wanted.extend(seen.into_iter().flat_map(|s| s.dots));
         }
         let mut out: Vec<FileHistoryEvent> = Vec::new();
-        let (mut walk, local_tips) = (
-            self.walk_with_snapshots(current)?,
-            self.local_history().tips,
-        );
+        let mut walk = self.walk_with_snapshots(current)?;
+        let local_tips = self.local_history().tips;
         while let Some(step) = walk.next()? {
             let open = |t: &FollowedFile| !t.done && (out.len() < limit || t.restored_at.is_some());
             if !tracks.iter().any(open) {
@@ -154,8 +159,7 @@ impl VolumeHistory {
                 if named || t.absent || step.lacks_parents {
                     self.inspect_commit(&step, t, &mut wanted, &mut out)?;
                 }
-                let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
-                if minted && (step.births < t.id.n || step.stamp.seq == 1) {
+                if t.is_from_branch_of(&step) && (step.births < t.id.n || step.stamp.seq == 1) {
                     // The id was not allocated in any older commit.
                     t.done = true;
                 }
@@ -222,14 +226,10 @@ impl VolumeHistory {
             Some(current) if none_had => {
                 t.absent = true;
                 wanted.extend(&current.dots);
-                let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
-                let born = minted && t.id.n > last_births;
+                let born = t.is_from_branch_of(step) && t.id.n > last_births;
                 t.done |= born;
-                (
-                    vec![if born { "created" } else { "restored" }],
-                    current.path.clone(),
-                    None,
-                )
+                let what = if born { "created" } else { "restored" };
+                (vec![what], current.path.clone(), None)
             }
             Some(current) => {
                 t.absent = false;
@@ -242,18 +242,16 @@ impl VolumeHistory {
             }
         };
         t.restored_at = (what == ["restored"]).then_some(out.len());
-        let o = self.origin(step);
         let id = self.display_id(step)?;
-        let pushed = self.client_author_and_subject(id);
-        let (author, message) = match pushed {
+        let (author, message) = match self.client_author_and_subject(id) {
             Some((author, message)) => (author, Some(message)),
-            None => (o.name.unwrap_or_default(), None),
+            None => (self.node_name(step), None),
         };
         out.push(FileHistoryEvent {
             content,
             id: id.to_string(),
-            time: i64::try_from(o.time_ms / 1000).unwrap_or(0),
-            node: o.node.to_string(),
+            time: self.time_of(step.stamp).seconds(),
+            node: step.node.to_string(),
             author,
             message,
             what,
@@ -265,25 +263,17 @@ impl VolumeHistory {
 
     /// Returns the ids of the files currently or most recently at a path.
     fn ids_at(&self, current: &HistoryTip, path: &VolumePath) -> HistoryResult<Vec<FileId>> {
-        let ids = |past: &VolumeSnapshot| -> HistoryResult<Option<Vec<FileId>>> {
-            let Some(e) = past.find(path)? else {
-                return Ok(None);
-            };
-            match e.dir {
-                Some(SnapshotDirId::Ids(_) | SnapshotDirId::Tree(_)) => {
-                    Err(HistoryError::NotFile(path.clone()))
-                }
-                None => Ok(Some(e.id.into_iter().collect())),
-            }
-        };
-        if let Some(found) = ids(&self.current_snapshot(current))? {
-            return Ok(found);
+        let mut entry = self.current_snapshot(current).find(path)?;
+        if entry.is_none()
+            && let Some(past) = self.last_snapshot_with(current, path)?
+        {
+            entry = past.find(path)?;
         }
-        self.last_snapshot_with(current, path)?
-            .map(|past| ids(&past))
-            .transpose()?
-            .flatten()
-            .ok_or_else(|| HistoryError::NoPath(path.clone()))
+        match entry {
+            None => Err(HistoryError::NoPath(path.clone())),
+            Some(entry) if entry.dir.is_some() => Err(HistoryError::NotFile(path.clone())),
+            Some(entry) => Ok(Vec::from_iter(entry.id)),
+        }
     }
 
     /// Returns the newest snapshot in which a path exists.
@@ -325,44 +315,31 @@ fn classify_changes(
         let all = was.iter().flat_map(|w| w.record.visible_versions());
         !all.into_iter().any(|c| c.blob == *blob)
     };
-    let is_dir = current.record.kind() == Some(FileKind::Dir);
-    let mut own_content = current
-        .record
-        .content
-        .iter()
-        .filter(|c| c.stamp.dot() == own);
+    let (is_dir, fields) = (current.record.is_dir(), &current.record.fields);
+    let mut own_content = (current.record.content.iter()).filter(|c| c.stamp.dot() == own);
     if !is_dir && own_content.any(|c| is_new(&c.blob) || c.replaces.len() > 1) {
         what.push("edited");
     }
-    let (f, old) = (&current.record.fields, |w: &&FileAtCommit| {
-        w.record.fields.clone()
-    });
-    let set = |at: Option<Stamp>, differs: bool| at.map(Stamp::dot) == Some(own) && differs;
-    let differs = |other: fn(&crate::model::record::model::FileMetadata) -> Option<i64>| {
-        was.iter().all(|w| other(&old(w)) != other(f))
-    };
-    if set(
-        f.mode.map(|m| m.stamp),
-        differs(|f| f.mode.map(|m| m.value.into())),
-    ) {
+    if is_set(own, fields, &was, |f| f.mode) {
         what.push("mode");
     }
-    let owner = set(
-        f.uid.map(|u| u.stamp),
-        differs(|f| f.uid.map(|u| u.value.into())),
-    ) || set(
-        f.gid.map(|g| g.stamp),
-        differs(|f| f.gid.map(|g| g.value.into())),
-    );
-    if owner {
+    if is_set(own, fields, &was, |f| f.uid) || is_set(own, fields, &was, |f| f.gid) {
         what.push("owner");
     }
-    let mtime = set(
-        f.mtime.map(|m| m.stamp),
-        differs(|f| f.mtime.map(|m| m.value)),
-    );
-    if mtime && what.is_empty() && !is_dir {
+    if is_set(own, fields, &was, |f| f.mtime) && what.is_empty() && !is_dir {
         what.push("time");
     }
     (what, from)
+}
+
+/// Returns whether the commit `own` gave a field a value that the field had in no parent.
+fn is_set<T: PartialEq>(
+    own: Dot,
+    fields: &FileMetadata,
+    parents: &[&FileAtCommit],
+    field: fn(&FileMetadata) -> Option<LwwRegister<T>>,
+) -> bool {
+    let mut before = parents.iter().filter_map(|it| field(&it.record.fields));
+    field(fields)
+        .is_some_and(|now| now.stamp.dot() == own && before.all(|it| it.value != now.value))
 }

@@ -36,9 +36,8 @@ impl VolumeHistory {
         for parent in &commit.parents {
             let parent = git_commit::read(&*self.repo, parent)?;
             let time = time_of_content(&parent, self.repo.commit_times());
-            latest = latest.max(Some(
-                time.map_or_else(|| parent.seconds(), |it| it.seconds()),
-            ));
+            let seconds = time.map_or_else(|| parent.seconds(), |it| it.seconds());
+            latest = latest.max(Some(seconds));
         }
         Ok(latest)
     }
@@ -58,10 +57,8 @@ impl VolumeHistory {
         while entries.len() < limit
             && let Some(step) = walk.next()?
         {
-            let Some(id) = step
-                .content
-                .filter(|_| removals.stand_in(step.stamp.dot()).is_some())
-            else {
+            let is_local = removals.stand_in(step.stamp.dot()).is_some();
+            let Some(id) = step.content.filter(|_| is_local) else {
                 continue;
             };
             let own = self.entry_at(Some(id), path)?;
@@ -71,15 +68,11 @@ impl VolumeHistory {
             }
             if is_change {
                 let commit = git_commit::read(&*self.repo, &id)?;
-                let text_before = |bytes: &[u8], end: u8| {
-                    let start = bytes.split(|byte| *byte == end).next().unwrap_or_default();
-                    String::from_utf8_lossy(start.trim_ascii()).into_owned()
-                };
                 entries.push(LocalLogEntry {
                     id,
                     time: self.time_of(step.stamp).seconds(),
-                    author: text_before(&commit.author, b'<'),
-                    subject: text_before(&commit.message, b'\n'),
+                    author: commit.author_name(),
+                    subject: commit.subject(),
                 });
             }
         }

@@ -15,7 +15,7 @@ use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::visible;
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::{FileVersion, Record};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordStore, git_commit, trie};
 use crate::storage::git::objects::MemoryStore;
@@ -95,23 +95,18 @@ impl MergeComparison<'_> {
             if self.names && !before.iter().all(had) {
                 names.insert((place.parent, place.name.clone()));
             }
+            // If some versions were merged into a text, only those count.
             let stamps = |r: &Record| -> BTreeSet<Stamp> {
-                match &r.derived.text {
-                    Some(t) => {
-                        let all = r.content.iter().map(|c| c.stamp);
-                        all.filter(|s| t.versions.contains(&s.dot())).collect()
-                    }
-                    None => r.content.iter().map(|c| c.stamp).collect(),
-                }
+                let counts =
+                    |c: &&FileVersion| r.derived.text.is_none() || r.merged_blob(c).is_some();
+                r.content.iter().filter(counts).map(|c| c.stamp).collect()
             };
-            let is_dir = after.kind() == Some(FileKind::Dir);
             let now = stamps(after);
             let text = after.derived.text.is_some();
-            let fewer = |r: &Record| {
-                stamps(r).len() < now.len() || (r.derived.text.is_some() != text && text)
-            };
+            let fewer =
+                |r: &Record| stamps(r).len() < now.len() || (text && r.derived.text.is_none());
             let blobs: BTreeSet<&Oid> = after.content.iter().map(|c| &c.blob).collect();
-            if !is_dir
+            if !after.is_dir()
                 && now.len() > 1
                 && blobs.len() > 1
                 && before.iter().flatten().all(|r| fewer(r))
@@ -125,10 +120,8 @@ impl MergeComparison<'_> {
             }
             Ok(())
         })?;
-        if self.names {
-            for (parent, name) in names {
-                out.extend(self.detect_name_collision(parent, name)?);
-            }
+        for (parent, name) in names {
+            out.extend(self.detect_name_collision(parent, name)?);
         }
         Ok(out)
     }
@@ -165,7 +158,7 @@ impl MergeComparison<'_> {
             let born = r.visible_versions().first().map(|c| c.stamp);
             let came = r.visible_location().map(|l| l.stamp);
             let stamp = born.max(came);
-            if r.kind() == Some(FileKind::Dir) {
+            if r.is_dir() {
                 dirs.extend(stamp);
             } else {
                 blobs.extend(r.visible_versions().iter().map(|c| c.blob));
@@ -194,78 +187,76 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if the records cannot be read.
     pub fn merges(&self, now: &HistoryTip, volume: &str, limit: usize) -> HistoryResult<MergeLog> {
-        let mut reported: HashSet<(&'static str, FileId, Vec<Dot>)> = HashSet::new();
-        let mut out: Vec<MergeLogEntry> = Vec::new();
-        if now.heads.len() > 1 {
-            let found = self.merges_of_heads(&now.heads, now.state, &now.stage)?;
-            self.describe_merges(
-                now,
-                volume,
-                (&now.heads, now.state, &now.stage),
-                found,
-                &mut reported,
-                &mut out,
-            )?;
-        }
+        let mut reporter = MergeReporter {
+            history: self,
+            now,
+            volume,
+            reported: HashSet::new(),
+            merges: Vec::new(),
+        };
+        reporter.add_join(&now.heads, now.state, &now.stage)?;
         let mut walk = self.walk(&now.heads)?;
         let mut left = STEPS_MAX;
-        while out.len() < limit
+        while reporter.merges.len() < limit
             && left > 0
             && let Some(step) = walk.next()?
         {
             left -= 1;
-            self.collect_merges_at(now, volume, &step, &mut reported, &mut out)?;
+            reporter.add_commit(&step)?;
         }
-        out.sort_by_key(|m| std::cmp::Reverse(m.time));
-        let complete = left > 0 || out.len() >= limit;
-        out.truncate(limit);
-        Ok(MergeLog {
-            merges: out,
-            complete,
-        })
+        let mut merges = reporter.merges;
+        merges.sort_by_key(|m| std::cmp::Reverse(m.time));
+        let complete = left > 0 || merges.len() >= limit;
+        merges.truncate(limit);
+        Ok(MergeLog { merges, complete })
     }
+}
 
-    fn merges_of_heads(
-        &self,
+/// Collects the merges of a history, each once.
+struct MergeReporter<'a> {
+    history: &'a VolumeHistory,
+    now: &'a HistoryTip,
+    volume: &'a str,
+    reported: HashSet<(&'static str, FileId, Vec<Dot>)>,
+    merges: Vec<MergeLogEntry>,
+}
+
+impl MergeReporter<'_> {
+    /// Adds the merges that joining `heads` into the state `after` has made.
+    fn add_join(
+        &mut self,
         heads: &[Oid],
         after: RecordState,
         stage: &MemoryStore,
-    ) -> HistoryResult<Vec<DetectedMerge>> {
-        let mut before = Vec::with_capacity(heads.len());
-        for h in heads {
-            before.push(self.load_commit(h)?.state);
+    ) -> HistoryResult<()> {
+        if heads.len() < 2 {
+            return Ok(());
         }
-        let src = self.source(stage);
+        let mut before = Vec::with_capacity(heads.len());
+        for head in heads {
+            before.push(self.history.load_commit(head)?.state);
+        }
         let comparison = MergeComparison {
-            src,
+            src: self.history.source(stage),
             before,
             after,
             names: true,
         };
-        comparison.detect_merges()
+        self.add_detected(heads, &comparison)
     }
 
-    fn collect_merges_at(
-        &self,
-        now: &HistoryTip,
-        volume: &str,
-        step: &HistoryCommit,
-        reported: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
-        out: &mut Vec<MergeLogEntry>,
-    ) -> HistoryResult<()> {
+    /// Adds the merges of a commit's parents, and those of the commit's own changes.
+    fn add_commit(&mut self, step: &HistoryCommit) -> HistoryResult<()> {
         let frontier = step.frontier.as_slice();
         if frontier.is_empty() || step.lacks_parents {
             return Ok(());
         }
-        let base = self.merged_snapshot(frontier)?;
+        let base = self.history.merged_snapshot(frontier)?;
         let Some(joined) = base.state() else {
             return Ok(());
         };
         let stage = base.stage();
-        if frontier.len() > 1 {
-            let found = self.merges_of_heads(frontier, joined, stage)?;
-            self.describe_merges(now, volume, (frontier, joined, stage), found, reported, out)?;
-        }
+        self.add_join(frontier, joined, stage)?;
         if joined.ids == step.state.ids {
             return Ok(());
         }
@@ -277,54 +268,35 @@ impl VolumeHistory {
             None => false,
         };
         let comparison = MergeComparison {
-            src: self.source(&**stage),
+            src: self.history.source(&**stage),
             before: vec![joined],
             after: step.state,
             names,
         };
-        let found = comparison.detect_merges()?;
-        self.describe_merges(
-            now,
-            volume,
-            (&[step.id], step.state, stage),
-            found,
-            reported,
-            out,
-        )
+        self.add_detected(&[step.id], &comparison)
     }
 
-    /// Appends the unreported merges to `out`, with authors and undo commands.
-    fn describe_merges(
-        &self,
-        now: &HistoryTip,
-        volume: &str,
-        (heads, state, stage): (&[Oid], RecordState, &MemoryStore),
-        found: Vec<DetectedMerge>,
-        reported: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
-        out: &mut Vec<MergeLogEntry>,
+    /// Adds the unreported merges that a comparison in the history of `heads` finds.
+    fn add_detected(
+        &mut self,
+        heads: &[Oid],
+        comparison: &MergeComparison<'_>,
     ) -> HistoryResult<()> {
-        let fresh: Vec<DetectedMerge> = found
-            .into_iter()
-            .filter(|f| {
-                let dots = f.stamps.iter().map(|s| s.dot()).collect();
-                reported.insert((f.what, f.id, dots))
-            })
-            .collect();
-        let stamps = fresh
-            .iter()
-            .flat_map(|f| f.stamps.iter().copied())
-            .collect();
-        let steps = self.commits_by_stamp(heads, &stamps)?;
-        let src = self.source(stage);
+        let mut fresh = comparison.detect_merges()?;
+        fresh.retain(|f| {
+            let dots = f.stamps.iter().map(|s| s.dot()).collect();
+            self.reported.insert((f.what, f.id, dots))
+        });
+        let stamps = fresh.iter().flat_map(|f| &f.stamps).copied().collect();
+        let steps = self.history.commits_by_stamp(heads, &stamps)?;
         for f in fresh {
-            let path = path_of(src, &state, f.at.0)?.join(&f.at.1);
-            let sides = self.sides(now, volume, &f, &path, &steps)?;
-            let last = f.stamps.last().map_or(0, |s| self.time_of(*s).ms / 1000);
-            out.push(MergeLogEntry {
+            let path = path_of(comparison.src, &comparison.after, f.at.0)?.join(&f.at.1);
+            let last = f.stamps.last().map(|at| self.history.time_of(*at));
+            self.merges.push(MergeLogEntry {
                 what: f.what,
+                sides: self.sides(&f, &path, &steps)?,
                 path,
-                time: i64::try_from(last).unwrap_or(0),
-                sides,
+                time: last.map_or(0, |time| time.seconds()),
             });
         }
         Ok(())
@@ -332,32 +304,28 @@ impl VolumeHistory {
 
     fn sides(
         &self,
-        now: &HistoryTip,
-        volume: &str,
         f: &DetectedMerge,
         path: &VolumePath,
         steps: &BTreeMap<Dot, std::sync::Arc<HistoryCommit>>,
     ) -> HistoryResult<Vec<MergeLogSide>> {
+        let (history, now, volume) = (self.history, self.now, self.volume);
         // The file may have been renamed since.
-        let src = self.source(&*now.stage);
-        let place = now.state.record(src, f.id)?.and_then(|r| r.name_entry());
-        let path = match place {
-            Some(p) => path_of(src, &now.state, p.parent)?.join(&p.name),
-            None => path.clone(),
+        let src = history.source(&*now.stage);
+        let path = match now.state.name_entry(src, f.id)? {
+            Some(p) => path_of(src, &now.state, p.parent)?
+                .join(&p.name)
+                .for_shell(),
+            None => path.for_shell(),
         };
         let mut out = Vec::new();
         for step in f.stamps.iter().filter_map(|s| steps.get(&s.dot())) {
-            let o = self.origin(step);
-            let commit = self.display_id(step)?.to_string();
+            let commit = history.display_id(step)?.to_string();
             let short: String = commit.chars().take(12).collect();
             out.push(MergeLogSide {
-                node: o.node.to_string(),
-                name: o.name.unwrap_or_default(),
-                time: i64::try_from(o.time_ms / 1000).unwrap_or(0),
-                undo: format!(
-                    "cellfs restore {} --at {short} --volume {volume}",
-                    path.for_shell()
-                ),
+                node: step.node.to_string(),
+                name: history.node_name(step),
+                time: history.time_of(step.stamp).seconds(),
+                undo: format!("cellfs restore {path} --at {short} --volume {volume}"),
                 commit,
             });
         }

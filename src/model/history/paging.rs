@@ -14,8 +14,7 @@ use crate::base::sync::lock;
 use crate::model::merge::visible;
 use crate::model::merge::visible::EntryRole;
 use crate::model::record::state::{NameEntry, RecordState};
-use crate::model::record::trie::key::{PARENT_DIGITS, TrieKey};
-use crate::model::record::{RecordResult, RecordStore, trie};
+use crate::model::record::{RecordResult, RecordStore};
 
 /// Records are read in runs of this many, sorted by id, so that neighbours share a trie leaf.
 const RECORD_RUN: usize = 16_384;
@@ -48,7 +47,9 @@ impl VolumeHistory {
         };
         if let (Some(state), SnapshotDirId::Ids(dirs)) = (snapshot.state(), dir) {
             let src = self.source(&**snapshot.stage());
-            visit_names(src, &state, dirs, &mut |entry| offer(&entry.name))?;
+            for dir in dirs {
+                state.visit_children(src, *dir, &mut |entry| offer(&entry.name))?;
+            }
             let key = (snapshot.key(), dir.clone());
             let known = lock(&self.caches.copy_names).get(&key).cloned();
             let copies = match known {
@@ -64,24 +65,6 @@ impl VolumeHistory {
     }
 }
 
-fn visit_names(
-    src: RecordStore<'_>,
-    state: &RecordState,
-    dirs: &[FileId],
-    visit: &mut dyn FnMut(&NameEntry),
-) -> RecordResult<()> {
-    for dir in dirs {
-        let mut in_dir = |entry: &NameEntry| {
-            if entry.parent == *dir {
-                visit(entry);
-            }
-        };
-        let key = TrieKey::of_id(*dir);
-        trie::visit(src, state.names, &key, PARENT_DIGITS, &mut in_dir)?;
-    }
-    Ok(())
-}
-
 /// Reads every record of a directory, because no index lists the conflict copies.
 fn find_copy_names(
     src: RecordStore<'_>,
@@ -93,23 +76,23 @@ fn find_copy_names(
         run.sort_unstable();
         for (_, name) in run.drain(..) {
             let entries = visible::entries_for_name(src, state, dirs, &name)?.into_iter();
-            copies.extend(
-                entries
-                    .filter(|e| e.role != EntryRole::Main)
-                    .map(|e| e.name),
-            );
+            let beside = entries.filter(|e| e.role != EntryRole::Main);
+            copies.extend(beside.map(|e| e.name));
         }
         Ok(())
     };
     let (mut run, mut result) = (Vec::new(), Ok(()));
-    visit_names(src, state, dirs, &mut |entry| {
+    let mut visit = |entry: &NameEntry| {
         if result.is_ok() {
             run.push((entry.id, entry.name.clone()));
             if run.len() == RECORD_RUN {
                 result = examine(&mut run);
             }
         }
-    })?;
+    };
+    for dir in dirs {
+        state.visit_children(src, *dir, &mut visit)?;
+    }
     result?;
     examine(&mut run)?;
     Ok(copies)

@@ -4,13 +4,13 @@
 //! name are deleted. A resolution is therefore an ordinary change, which replicates and merges with
 //! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
 
-use super::conflicts::{ContestedName, PathConflict};
+use super::conflicts::{ContestedName, PathConflict, PathConflictVersion};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
 use crate::base::clock;
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::base::stamp::Dot;
+use crate::model::merge::intent::{self, IntentContext};
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::change::{MetadataUpdate, RecordChange};
@@ -80,14 +80,12 @@ impl VolumeHistory {
         let mut names = path.names();
         let no = || HistoryError::NoConflict(path.clone());
         let name = names.pop().ok_or_else(no)?;
-        let mut dirs = vec![crate::base::id::FileId::ROOT];
-        for n in &names {
-            let at = visible::lookup(src, &now.state, &dirs, n)?;
-            dirs = at
-                .filter(|s| s.kind == FileKind::Dir)
-                .ok_or_else(|| HistoryError::NotNow(path.clone()))?
-                .dirs;
-        }
+        let state = &now.state;
+        let dirs = match (IntentContext { src, state }).lookup_path(&names)? {
+            Some(dir) if dir.kind == FileKind::Dir => dir.dirs,
+            None if names.is_empty() => vec![FileId::ROOT],
+            _ => return Err(HistoryError::NotNow(path.clone())),
+        };
         let at = (dirs, name);
         let claimed = ContestedName::read(src, &now.state, &at)?;
         if claimed.has_copies() {
@@ -109,52 +107,41 @@ impl VolumeHistory {
         claimed: &ContestedName,
         take: &ConflictChoice,
     ) -> HistoryResult<Option<VisibleEntry>> {
-        let described = || -> HistoryResult<PathConflict> { self.conflict(now, &claimed.path) };
-        let all = |c: &PathConflict| -> Vec<String> {
-            let main = c.main.iter().map(|_| "main".to_owned());
-            let copies = c.copies.iter().map(|v| v.path.to_string());
-            main.chain(copies).collect()
-        };
-        let none = || -> HistoryResult<HistoryError> {
-            Ok(HistoryError::NoVersion {
-                path: claimed.path.clone(),
-                take: take.to_string(),
-                have: all(&described()?),
-            })
-        };
+        let (path, mut shown) = (&claimed.path, claimed.shown.iter());
         let found = match take {
             ConflictChoice::Bytes(_) => return Ok(None),
-            ConflictChoice::Main => claimed.shown.iter().find(|s| s.role == EntryRole::Main),
-            ConflictChoice::Copy(name) => claimed
-                .shown
-                .iter()
-                .find(|s| s.role != EntryRole::Main && s.name == *name),
+            ConflictChoice::Main => shown.find(|s| s.role == EntryRole::Main),
+            ConflictChoice::Copy(name) => {
+                shown.find(|s| s.role != EntryRole::Main && s.name == *name)
+            }
             ConflictChoice::Node(node) => {
-                let c = described()?;
-                let of = |v: &&super::conflicts::PathConflictVersion| {
+                let c = self.conflict(now, path)?;
+                let of = |v: &&PathConflictVersion| {
                     v.name == *node || (node.len() >= 4 && v.node.starts_with(node.as_str()))
                 };
                 let hits: Vec<_> = c.main.iter().chain(&c.copies).filter(of).collect();
-                match hits.as_slice() {
-                    [] => None,
-                    [one] => claimed
-                        .shown
-                        .iter()
-                        .find(|s| one.path.names().last() == Some(&s.name)),
-                    many => {
-                        return Err(HistoryError::ManyVersions {
-                            path: claimed.path.clone(),
-                            take: take.to_string(),
-                            have: many.iter().map(|v| v.path.to_string()).collect(),
-                        });
-                    }
+                if hits.len() > 1 {
+                    return Err(HistoryError::ManyVersions {
+                        path: path.clone(),
+                        take: take.to_string(),
+                        have: hits.iter().map(|v| v.path.to_string()).collect(),
+                    });
                 }
+                let name = hits.first().and_then(|v| v.path.names().pop());
+                shown.find(|s| name.as_ref() == Some(&s.name))
             }
         };
-        match found {
-            Some(s) => Ok(Some(s.clone())),
-            None => Err(none()?),
+        if found.is_some() {
+            return Ok(found.cloned());
         }
+        let conflict = self.conflict(now, path)?;
+        let main = conflict.main.iter().map(|_| "main".to_owned());
+        let copies = conflict.copies.iter().map(|v| v.path.to_string());
+        Err(HistoryError::NoVersion {
+            path: path.clone(),
+            take: take.to_string(),
+            have: main.chain(copies).collect(),
+        })
     }
 
     /// Returns the changes that put the chosen version at `path` and remove the conflict copies.
@@ -178,20 +165,14 @@ impl VolumeHistory {
             return Err(HistoryError::IsDirectory(path.clone()));
         }
         // Pick the file id that survives. If a directory keeps the name, every file is dropped.
-        let keeper = if is_dir {
-            None
-        } else {
-            let of = main.or(chosen.as_ref()).or_else(|| claimed.shown.first());
-            of.and_then(|s| s.versions.first()).map(|v| v.id)
-        };
+        let kept = main.or(chosen.as_ref()).or_else(|| claimed.shown.first());
+        let keeper = kept
+            .filter(|_| !is_dir)
+            .and_then(|s| Some(s.versions.first()?.id));
         let files = claimed.shown.iter().filter(|s| s.kind != FileKind::Dir);
         let versions: Vec<visible::VersionRef> = files.flat_map(|s| s.versions.clone()).collect();
         let mut out = Vec::new();
         if let Some(id) = keeper {
-            let own = versions.iter().filter(|v| v.id == id);
-            let mut base: Vec<Dot> = own.map(|v| v.content).collect();
-            base.sort_unstable();
-            base.dedup();
             let (kind, blob) = match (take, &chosen) {
                 (ConflictChoice::Bytes(blob), _) => (FileKind::File, *blob),
                 (_, Some(s)) => (s.kind, s.blob),
@@ -202,32 +183,20 @@ impl VolumeHistory {
             {
                 keep(&blob, o.data)?;
             }
-            out.push(RecordChange::Write {
-                id,
-                base,
-                kind,
-                blob,
-            });
+            out.push(intent::write_versions(id, &versions, (kind, blob)));
             let mut set = |field| out.push(RecordChange::Field { id, field });
             if let Some(s) = &chosen {
                 set(MetadataUpdate::SetMode(s.mode));
             }
             set(MetadataUpdate::SetMtime(clock::now_ns()));
         }
-        let mut others: Vec<_> = versions.iter().map(|v| v.id).collect();
-        others.sort_unstable();
-        others.dedup();
-        for id in others.into_iter().filter(|id| Some(*id) != keeper) {
-            let Some(r) = now.state.record(src, id)? else {
-                continue;
-            };
-            let content = r.content.iter().chain(&r.derived.content);
-            let location = r.location.iter().chain(r.derived.location.as_deref());
-            out.push(RecordChange::Drop {
-                id,
-                content: content.map(|c| c.stamp.dot()).collect(),
-                location: location.map(|l| l.stamp.dot()).collect(),
-            });
+        for id in intent::files_of(&versions).filter(|id| Some(*id) != keeper) {
+            out.extend(
+                now.state
+                    .record(src, id)?
+                    .as_ref()
+                    .map(RecordChange::drop_all),
+            );
         }
         Ok(out)
     }

@@ -11,14 +11,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
 use crate::base::id::{FileId, Oid};
-use crate::base::name::EntryName;
+use crate::base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use crate::base::path::VolumePath;
 use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext};
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::RecordStore;
 use crate::model::record::change::{MetadataUpdate, RecordChange};
-use crate::model::record::model::{FileKind, Record, XattrName};
+use crate::model::record::model::{FileKind, NO_BLOB, Record, XattrName};
 
 /// The changes of a restore, with counts for the user.
 #[derive(Debug, Default)]
@@ -97,28 +98,22 @@ impl VolumeHistory {
         };
         let mut names = path.names();
         let Some(last) = names.pop() else {
-            let (root, now) = (
+            let (old, now) = (
                 snapshot.root_entry()?,
                 self.current_snapshot(now).root_entry()?,
             );
-            planner.restore_fields(
-                &[FileId::ROOT],
-                &root,
-                Some(snapshot_attrs(&now)),
-                &now.xattrs,
-            );
+            let attrs = Some(snapshot_attrs(&now));
+            planner.restore_fields(&[FileId::ROOT], &old, attrs, &now.xattrs);
             planner.compare(&snapshot.root(), &[FileId::ROOT])?;
             return planner.finish();
         };
-        if names.is_empty() && last.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME {
+        if names.is_empty() && last.as_bytes() == SNAPSHOT_DIR_NAME {
             return Err(HistoryError::ReservedName(path.clone()));
         }
-        let old = planner
-            .find_old_entry(path)?
-            .ok_or_else(|| HistoryError::NotThen {
-                path: path.clone(),
-                when: spec.to_owned(),
-            })?;
+        let Some(old) = planner.find_old_entry(path)? else {
+            let (path, when) = (path.clone(), spec.to_owned());
+            return Err(HistoryError::NotThen { path, when });
+        };
         let dirs = planner.ensure_parents(path, &names)?;
         let current = visible::lookup(src, &now.state, &dirs, &last)?;
         match (&current, &old.dir) {
@@ -130,7 +125,9 @@ impl VolumeHistory {
             }
             _ => {}
         }
-        planner.restore_recursively(&dirs, &last, &old, current)?;
+        if let Some((old, now)) = planner.restore_entry(&dirs, &last, &old, current)? {
+            planner.compare(&old, &now)?;
+        }
         planner.finish()
     }
 }
@@ -168,25 +165,13 @@ impl RestorePlanner<'_, '_> {
         if let Some(e) = self.snapshot.find(path)? {
             return Ok(Some(e));
         }
-        let IntentContext { src, state } = self.sight;
-        let mut dirs = vec![FileId::ROOT];
-        let mut found: Option<VisibleEntry> = None;
-        for name in path.names() {
-            match visible::lookup(src, state, &dirs, &name)? {
-                Some(s) => {
-                    dirs.clone_from(&s.dirs);
-                    found = Some(s);
-                }
-                None => return Ok(None),
-            }
-        }
+        let found = self.sight.lookup_path(&path.names())?;
         let (Some(now), Some(old)) = (found, self.snapshot.state()) else {
             return Ok(None);
         };
         // The file had a different name in the snapshot.
-        let stage = self.snapshot.stage();
-        let src = crate::model::record::RecordStore::new(&**stage, src.cache);
-        let Some(place) = old.record(src, now.id())?.and_then(|r| r.name_entry()) else {
+        let src = RecordStore::new(&**self.snapshot.stage(), self.sight.src.cache);
+        let Some(place) = old.name_entry(src, now.id())? else {
             return Ok(None);
         };
         let dirs = visible::unified_dir_ids(src, &old, place.parent)?;
@@ -233,27 +218,20 @@ impl RestorePlanner<'_, '_> {
 
     /// Recursively compares a snapshot directory with a current directory.
     fn compare(&mut self, old: &SnapshotDirId, now: &[FileId]) -> HistoryResult<()> {
-        let IntentContext { src, state } = self.sight;
         let mut todo = vec![(old.clone(), now.to_vec())];
         while let Some((old, now)) = todo.pop() {
+            let is_reserved = |name: &EntryName| {
+                now.contains(&FileId::ROOT) && name.as_bytes() == SNAPSHOT_DIR_NAME
+            };
             let mut current: BTreeMap<EntryName, VisibleEntry> = BTreeMap::new();
-            for s in visible::list(src, state, &now)? {
-                let own = now.contains(&FileId::ROOT)
-                    && s.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
-                if s.kind != FileKind::Gitlink && !own {
+            for s in self.sight.list(&now)? {
+                if s.kind != FileKind::Gitlink && !is_reserved(&s.name) {
                     current.insert(s.name.clone(), s);
                 }
             }
             for e in self.snapshot.list(&old)? {
-                let own = now.contains(&FileId::ROOT)
-                    && e.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
-                if own {
-                    continue;
-                }
-                let s = current.remove(&e.name);
-                let name = e.name.clone();
-                if let Some(below) = self.restore_entry(&now, &name, &e, s)? {
-                    todo.push(below);
+                if !is_reserved(&e.name) {
+                    todo.extend(self.restore_entry(&now, &e.name, &e, current.remove(&e.name))?);
                 }
             }
             for entry in current.into_values() {
@@ -270,29 +248,12 @@ impl RestorePlanner<'_, '_> {
         let mut todo = vec![entry.clone()];
         while let Some(entry) = todo.pop() {
             if entry.kind == FileKind::Dir {
-                todo.extend(visible::list(
-                    self.sight.src,
-                    self.sight.state,
-                    &entry.dirs,
-                )?);
+                todo.extend(self.sight.list(&entry.dirs)?);
             } else if entry.kind.has_bytes() {
                 return Ok(true);
             }
         }
         Ok(false)
-    }
-
-    fn restore_recursively(
-        &mut self,
-        dirs: &[FileId],
-        name: &EntryName,
-        e: &SnapshotEntry,
-        s: Option<VisibleEntry>,
-    ) -> HistoryResult<()> {
-        if let Some((old, now)) = self.restore_entry(dirs, name, e, s)? {
-            self.compare(&old, &now)?;
-        }
-        Ok(())
     }
 
     /// Compares the old and the current entry at a name. For two directories, returns the pair to
@@ -347,7 +308,7 @@ impl RestorePlanner<'_, '_> {
         let Some(file) = e.id.and_then(|id| self.placed.get_mut(&(id, e.blob))) else {
             return false;
         };
-        let link = (FileKind::Link(file.id), Oid::null(gix::hash::Kind::Sha1));
+        let link = (FileKind::Link(file.id), NO_BLOB);
         self.out.changes.extend(file.before_link.take());
         (self.out.changes).extend(intent::create(target, (self.mint)(), link));
         self.out.made += 1;
@@ -372,10 +333,7 @@ impl RestorePlanner<'_, '_> {
             self.stage_blob(e)?;
             let fresh = (self.mint)();
             let made = intent::write(self.sight, s, (e.kind, e.blob), fresh)?;
-            if made
-                .iter()
-                .any(|c| matches!(c, RecordChange::Create { .. }))
-            {
+            if intent::creates_file(&made) {
                 ids = vec![fresh];
                 none = Some(RestoredXattrs::new());
             }
@@ -415,22 +373,15 @@ impl RestorePlanner<'_, '_> {
             }
             set.extend(MetadataUpdate::diff_xattrs(has, &e.xattrs));
         }
-        let mut ids = ids.to_vec();
-        ids.sort_unstable();
-        ids.dedup();
-        for id in ids {
-            let all = set.iter().map(|field| RecordChange::Field {
-                id,
-                field: field.clone(),
-            });
-            self.out.changes.extend(all);
+        for &id in BTreeSet::from_iter(ids) {
+            let all = set.iter().cloned();
+            (self.out.changes).extend(all.map(|field| RecordChange::Field { id, field }));
         }
     }
 
     /// Stages an entry's blob if not in the store, as for an old merge result.
     fn stage_blob(&mut self, e: &SnapshotEntry) -> HistoryResult<()> {
-        let has_bytes = e.kind.has_bytes();
-        if has_bytes && !self.sight.src.objs.has(&e.blob)? {
+        if e.kind.has_bytes() && !self.sight.src.objs.has(&e.blob)? {
             (self.keep)(&e.blob, self.snapshot.bytes(&e.blob)?)?;
         }
         Ok(())
@@ -444,16 +395,13 @@ impl RestorePlanner<'_, '_> {
         e: &SnapshotEntry,
     ) -> HistoryResult<FileId> {
         self.stage_blob(e)?;
-        let IntentContext { src, state } = self.sight;
         let mut has = RestoredXattrs::new();
         let mut own = None;
         if let Some(id) = e.id.filter(|id| !self.moved.contains(id)) {
-            let record = state.record(src, id)?;
+            let record = self.sight.record(id)?;
             if record.as_ref().and_then(Record::name_entry).is_none() {
                 own = Some(id);
-                let left = record.map(|r| r.fields.xattrs).unwrap_or_default();
-                let left = left.into_iter();
-                has.extend(left.filter_map(|(n, v)| Some((n, v.value?))));
+                has = record.map(|r| r.fields.into_xattrs()).unwrap_or_default();
             }
         }
         let id = own.unwrap_or_else(|| (self.mint)());
@@ -470,12 +418,8 @@ impl RestorePlanner<'_, '_> {
     fn finish(mut self) -> HistoryResult<RestorePlan> {
         let mut deletions = ScheduledDeletions::new();
         self.schedule_deletions(&mut deletions)?;
-        loop {
-            let missing = std::mem::take(&mut self.missing);
-            if missing.is_empty() {
-                break;
-            }
-            for (dirs, name, e) in missing {
+        while !self.missing.is_empty() {
+            for (dirs, name, e) in std::mem::take(&mut self.missing) {
                 if let Some(s) = find_scheduled(&deletions, &e) {
                     self.cancel_deletion(&mut deletions, &s)?;
                     self.move_back(&dirs, &name, &e, &s)?;
@@ -501,10 +445,8 @@ impl RestorePlanner<'_, '_> {
         let mut deletions: Vec<(u64, VisibleEntry)> = deletions.into_values().collect();
         // Delete children before parents.
         deletions.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
-        let all: Vec<_> = deletions
-            .iter()
-            .flat_map(|(_, s)| s.versions.clone())
-            .collect();
+        let versions = deletions.iter().flat_map(|(_, s)| &s.versions);
+        let all: Vec<_> = versions.copied().collect();
         for (_, s) in &deletions {
             let made = intent::delete_in_batch(self.sight, s, &all)?;
             self.out.changes.extend(made);
@@ -521,7 +463,7 @@ impl RestorePlanner<'_, '_> {
                 continue;
             }
             if s.kind == FileKind::Dir {
-                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
+                todo.extend(self.sight.list(&s.dirs)?);
             }
             let n = deletions.len() as u64;
             deletions.insert(key(&s), (n, s));
@@ -539,7 +481,7 @@ impl RestorePlanner<'_, '_> {
         let mut todo = vec![s.clone()];
         while let Some(s) = todo.pop() {
             if s.kind == FileKind::Dir {
-                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
+                todo.extend(self.sight.list(&s.dirs)?);
             }
             deletions.remove(&key(&s));
         }

@@ -14,8 +14,8 @@ use crate::model::merge::escape::unescape;
 use crate::model::merge::visible;
 use crate::model::merge::visible::{VisibleEntry, default_mode};
 use crate::model::record::git_tree;
-use crate::model::record::git_tree::{EXECUTABLE, GITLINK, LINK, TREE};
-use crate::model::record::model::{FileKind, XattrName};
+use crate::model::record::git_tree::EXECUTABLE;
+use crate::model::record::model::{FileKind, NO_BLOB, XattrName};
 use crate::model::record::state::RecordState;
 use crate::storage::chunk::{manifest, pointer};
 use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
@@ -62,7 +62,7 @@ impl ListingCache {
 }
 
 /// A volume's tree at some point in history. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct VolumeSnapshot {
     history: VolumeHistory,
     stage: Arc<MemoryStore>,
@@ -73,18 +73,12 @@ pub struct VolumeSnapshot {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum SnapshotSource {
+pub(super) enum SnapshotSource {
     /// A state, with full metadata.
     Records(RecordState),
     /// The tree of a plain git commit, with only names, content and executable bits. The commit
     /// time serves as every mtime.
     Tree(Oid, i64),
-}
-
-impl std::fmt::Debug for VolumeSnapshot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("VolumeSnapshot").field(&self.source).finish()
-    }
 }
 
 /// Identifies a directory in a snapshot.
@@ -142,27 +136,27 @@ impl From<VisibleEntry> for SnapshotEntry {
     }
 }
 
+impl SnapshotEntry {
+    /// Returns an entry with only the attributes that git has. `seconds` serves as the mtime.
+    fn plain(name: EntryName, kind: FileKind, blob: Oid, seconds: i64) -> Self {
+        Self {
+            name,
+            kind,
+            blob,
+            mode: default_mode(kind),
+            mtime: seconds.saturating_mul(1_000_000_000),
+            uid: None,
+            gid: None,
+            xattrs: BTreeMap::new(),
+            id: None,
+            dir: None,
+            dots: Vec::new(),
+        }
+    }
+}
+
 impl VolumeSnapshot {
-    pub(super) fn records(
-        history: VolumeHistory,
-        state: RecordState,
-        stage: Arc<MemoryStore>,
-        heads: &[Oid],
-    ) -> Self {
-        Self::new(history, SnapshotSource::Records(state), stage, heads)
-    }
-
-    pub(super) fn tree(history: VolumeHistory, commit: Oid, tree: Oid, seconds: i64) -> Self {
-        let stage = history.stage();
-        Self::new(
-            history,
-            SnapshotSource::Tree(tree, seconds),
-            stage,
-            &[commit],
-        )
-    }
-
-    fn new(
+    pub(super) fn new(
         history: VolumeHistory,
         source: SnapshotSource,
         stage: Arc<MemoryStore>,
@@ -270,11 +264,7 @@ impl VolumeSnapshot {
     /// # Errors
     /// Fails if the blob is missing.
     pub fn size(&self, e: &SnapshotEntry) -> HistoryResult<u64> {
-        match e.kind {
-            FileKind::Large => self.history.large_size(&self.stage, &e.blob),
-            FileKind::File | FileKind::Symlink => self.history.size(&self.stage, &e.blob),
-            _ => Ok(0),
-        }
+        self.history.content_size(&self.stage, (e.kind, e.blob))
     }
 
     /// The root directory.
@@ -291,33 +281,26 @@ impl VolumeSnapshot {
     /// # Errors
     /// Fails if the records cannot be read.
     pub fn root_entry(&self) -> HistoryResult<SnapshotEntry> {
-        let mut e = SnapshotEntry {
-            name: EntryName::new(b"root").unwrap_or_else(|_| unreachable!("a name")),
-            kind: FileKind::Dir,
-            blob: Oid::null(gix::hash::Kind::Sha1),
-            mode: default_mode(FileKind::Dir),
-            mtime: 0,
-            uid: None,
-            gid: None,
-            xattrs: BTreeMap::new(),
-            id: Some(FileId::ROOT),
-            dir: Some(self.root()),
-            dots: Vec::new(),
-        };
-        match self.source {
-            SnapshotSource::Records(state) => {
-                let f = visible::root_fields(self.history.source(&*self.stage), &state)?;
-                e.mode = f.mode.map_or(e.mode, |m| m.value & 0o7777);
-                e.mtime = f.mtime.map_or(0, |m| m.value);
-                e.uid = f.uid.map(|u| u.value);
-                e.gid = f.gid.map(|g| g.value);
-                let set = f.xattrs.into_iter();
-                let set = set.filter_map(|(name, v)| Some((name, v.value?)));
-                e.xattrs = set.collect();
-            }
-            SnapshotSource::Tree(_, at) => e.mtime = at.saturating_mul(1_000_000_000),
+        let name = EntryName::new(b"root").unwrap_or_else(|_| unreachable!("a name"));
+        let mut e = SnapshotEntry::plain(name, FileKind::Dir, NO_BLOB, self.tree_seconds());
+        (e.id, e.dir) = (Some(FileId::ROOT), Some(self.root()));
+        if let Some(state) = self.state() {
+            let f = visible::root_fields(self.history.source(&*self.stage), &state)?;
+            e.mode = f.mode.map_or(e.mode, |m| m.value & 0o7777);
+            e.mtime = f.mtime.map_or(0, |m| m.value);
+            e.uid = f.uid.map(|u| u.value);
+            e.gid = f.gid.map(|g| g.value);
+            e.xattrs = f.into_xattrs();
         }
         Ok(e)
+    }
+
+    /// Returns the time of a plain commit, or 0 for a snapshot with records.
+    fn tree_seconds(&self) -> i64 {
+        match self.source {
+            SnapshotSource::Tree(_, seconds) => seconds,
+            SnapshotSource::Records(_) => 0,
+        }
     }
 
     /// Looks up a name in a directory. Submodules are hidden.
@@ -337,9 +320,8 @@ impl VolumeSnapshot {
             (SnapshotSource::Records(state), SnapshotDirId::Ids(ids)) => {
                 let src = self.history.source(&*self.stage);
                 let found = visible::lookup(src, &state, ids, name)?;
-                Ok(found
-                    .filter(|s| s.kind != FileKind::Gitlink)
-                    .map(SnapshotEntry::from))
+                let shown = found.filter(|s| s.kind != FileKind::Gitlink);
+                Ok(shown.map(SnapshotEntry::from))
             }
             // A git tree has no name index, so list the whole directory.
             (_, SnapshotDirId::Tree(_)) => Ok(self.names(dir)?.get(name).cloned()),
@@ -377,38 +359,17 @@ impl VolumeSnapshot {
     }
 
     fn read_git_tree(&self, tree: Oid) -> HistoryResult<Vec<SnapshotEntry>> {
-        let seconds = match self.source {
-            SnapshotSource::Tree(_, at) => at,
-            SnapshotSource::Records(_) => 0,
-        };
         let mut out = Vec::new();
         for e in git_tree::read(&*self.stage, &tree)? {
             let Ok(name) = EntryName::new(unescape(&e.name)) else {
                 continue;
             };
-            let kind = match e.mode {
-                TREE => FileKind::Dir,
-                LINK => FileKind::Symlink,
-                GITLINK => FileKind::Gitlink,
-                _ => FileKind::File,
-            };
-            let mode = match e.mode {
-                EXECUTABLE => 0o755,
-                _ => default_mode(kind),
-            };
-            out.push(SnapshotEntry {
-                name,
-                kind,
-                blob: e.id,
-                mode,
-                mtime: seconds.saturating_mul(1_000_000_000),
-                uid: None,
-                gid: None,
-                xattrs: BTreeMap::new(),
-                id: None,
-                dir: (kind == FileKind::Dir).then_some(SnapshotDirId::Tree(e.id)),
-                dots: Vec::new(),
-            });
+            let mut entry = SnapshotEntry::plain(name, e.kind(), e.id, self.tree_seconds());
+            entry.dir = e.is_tree().then_some(SnapshotDirId::Tree(e.id));
+            if e.mode == EXECUTABLE {
+                entry.mode = 0o755;
+            }
+            out.push(entry);
         }
         Ok(out)
     }
@@ -439,20 +400,8 @@ mod tests {
     #[test]
     fn listing_cache_is_bounded_by_entry_count() {
         let names = |n: usize| -> SnapshotListing {
-            let e = SnapshotEntry {
-                name: EntryName::new(b"x").expect("a name"),
-                kind: FileKind::File,
-                blob: Oid::null(gix::hash::Kind::Sha1),
-                mode: 0,
-                mtime: 0,
-                uid: None,
-                gid: None,
-                xattrs: BTreeMap::new(),
-                id: None,
-                dir: None,
-                dots: Vec::new(),
-            };
             let name = |i: usize| EntryName::new(i.to_string()).expect("a name");
+            let e = SnapshotEntry::plain(name(0), FileKind::File, NO_BLOB, 0);
             Arc::new((0..n).map(|i| (name(i), e.clone())).collect())
         };
         let cache_key = |n: u8| ([n; 32], SnapshotDirId::Ids(Vec::new()));

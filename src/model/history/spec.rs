@@ -3,10 +3,9 @@
 //! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use super::expired::seconds;
-use super::snapshot::VolumeSnapshot;
+use super::snapshot::{SnapshotSource, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::Oid;
@@ -45,10 +44,8 @@ impl VolumeHistory {
     }
 
     fn resolve_spec(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
-        let default = now
-            .state
-            .refs(self.source(&*now.stage))?
-            .default_branch(&*now.stage)?;
+        let refs = now.state.refs(self.source(&*now.stage))?;
+        let default = refs.default_branch(&*now.stage)?;
         let is_default = default == format!("refs/heads/{}", spec.replace(':', "/"));
         if is_default || spec == "main" && self.by_ref(spec)?.is_none() {
             return Ok(self.current_snapshot(now));
@@ -80,7 +77,8 @@ impl VolumeHistory {
 
     /// Returns a snapshot of the current view.
     pub(crate) fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
-        VolumeSnapshot::records(self.clone(), now.state, now.stage.clone(), &now.heads)
+        let source = SnapshotSource::Records(now.state);
+        VolumeSnapshot::new(self.clone(), source, now.stage.clone(), &now.heads)
     }
 
     fn by_ref(&self, spec: &str) -> HistoryResult<Option<Oid>> {
@@ -163,33 +161,24 @@ impl VolumeHistory {
 
     /// Returns the merged snapshot of the given record commits.
     pub(super) fn merged_snapshot(&self, commits: &[Oid]) -> HistoryResult<VolumeSnapshot> {
-        if let [one] = commits {
-            let state = self.load_commit(one)?.state;
-            return Ok(VolumeSnapshot::records(
-                self.clone(),
-                state,
-                self.stage(),
-                commits,
-            ));
-        }
-        let mut heads = Vec::with_capacity(commits.len());
-        for id in commits {
-            heads.push(MergeHead::from(&commit::decode(&*self.repo, id)?));
-        }
         let stage = self.stage();
-        let dots = HistoryAncestry::new(self, commits.to_vec());
-        let state = join::join(self.source(&*stage), &dots, &heads)?;
-        Ok(VolumeSnapshot::records(self.clone(), state, stage, commits))
+        let state = if let [one] = commits {
+            self.load_commit(one)?.state
+        } else {
+            let mut heads = Vec::with_capacity(commits.len());
+            for id in commits {
+                heads.push(MergeHead::from(&commit::decode(&*self.repo, id)?));
+            }
+            let dots = HistoryAncestry::new(self, commits.to_vec());
+            join::join(self.source(&*stage), &dots, &heads)?
+        };
+        let source = SnapshotSource::Records(state);
+        Ok(VolumeSnapshot::new(self.clone(), source, stage, commits))
     }
 
     fn at_commit(&self, now: &HistoryTip, id: Oid, spec: &str) -> HistoryResult<VolumeSnapshot> {
-        if let Ok(step) = self.load_commit(&id) {
-            return Ok(VolumeSnapshot::records(
-                self.clone(),
-                step.state,
-                self.stage(),
-                &[id],
-            ));
+        if self.load_commit(&id).is_ok() {
+            return self.merged_snapshot(&[id]);
         }
         if let Some(state) = self.record_commit_for(now, id)? {
             return self.merged_snapshot(&[state]);
@@ -198,9 +187,13 @@ impl VolumeHistory {
             return Ok(self.current_snapshot(now));
         }
         // A plain git commit that no view has shown, and that has no records.
-        let objs: Arc<dyn ObjectStore> = self.repo.clone();
-        let c = git_commit::read(&*objs, &id).map_err(|_| HistoryError::NoSpec(spec.to_owned()))?;
-        Ok(VolumeSnapshot::tree(self.clone(), id, c.tree, c.seconds()))
+        let no_spec = |_| HistoryError::NoSpec(spec.to_owned());
+        let commit = git_commit::read(&*self.repo, &id).map_err(no_spec)?;
+        let (source, stage) = (
+            SnapshotSource::Tree(commit.tree, commit.seconds()),
+            self.stage(),
+        );
+        Ok(VolumeSnapshot::new(self.clone(), source, stage, &[id]))
     }
 
     /// Returns the earliest record commit for a content commit. Later metadata-only commits share

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use super::{HistoryCommit, HistoryResult, VolumeHistory};
-use crate::base::id::{NodeId, Oid};
+use crate::base::id::Oid;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use crate::model::record::draft::DotResolver;
@@ -30,17 +30,12 @@ impl HistoryWalk<'_> {
 
     /// Returns the next commit. The parents are visited only after [`Self::push_parents`].
     pub(super) fn pop(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
-        let Some((_, id)) = self.heap.pop() else {
-            return Ok(None);
-        };
-        self.history.load_commit(&id).map(Some)
+        let next = self.heap.pop().map(|(_, id)| self.history.load_commit(&id));
+        next.transpose()
     }
 
     pub(super) fn push_parents(&mut self, step: &HistoryCommit) -> HistoryResult<()> {
-        for p in &step.frontier {
-            self.push(*p)?;
-        }
-        Ok(())
+        step.frontier.iter().try_for_each(|id| self.push(*id))
     }
 
     /// Returns the next commit and queues the parents.
@@ -51,17 +46,6 @@ impl HistoryWalk<'_> {
         }
         Ok(step)
     }
-}
-
-/// The author and time of a commit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommitOrigin {
-    /// The node.
-    pub node: NodeId,
-    /// The node's name at the time, if recorded.
-    pub name: Option<String>,
-    /// Milliseconds since 1970.
-    pub time_ms: u64,
 }
 
 impl VolumeHistory {
@@ -77,33 +61,26 @@ impl VolumeHistory {
         Ok(walk)
     }
 
-    /// Returns a commit's author and time.
-    pub(super) fn origin(&self, step: &HistoryCommit) -> CommitOrigin {
-        let name = step.content.and_then(|c| {
-            let c = git_commit::read(&*self.repo, &c).ok()?;
-            // The author of a pushed commit is a person, not a node.
-            dot_of(&c).filter(|d| *d == step.stamp.dot())?;
-            let name = c.author.split(|b| *b == b'<').next()?.trim_ascii();
-            Some(String::from_utf8_lossy(name).into_owned())
-        });
-        CommitOrigin {
-            node: step.node,
-            name,
-            time_ms: self.time_of(step.stamp).ms,
-        }
+    /// Returns the name that the author of a commit had at the time, or an empty name if unknown.
+    pub(super) fn node_name(&self, step: &HistoryCommit) -> String {
+        let content = step
+            .content
+            .and_then(|id| git_commit::read(&*self.repo, &id).ok());
+        // The author of a pushed commit is a person, not a node.
+        let own = content.filter(|c| dot_of(c) == Some(step.stamp.dot()));
+        own.map(|c| c.author_name()).unwrap_or_default()
     }
 
     /// Returns the author and subject of a content commit from a git client or an HTTP client.
     pub(super) fn client_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii()).into_owned();
-        let author = text(c.author.split(|b| *b == b'<').next()?);
+        let author = c.author_name();
         let is_token = (c.message).ends_with(format!("\n\n{TOKEN_TRAILER}{author}\n").as_bytes());
         if ours && !is_token || self.load_commit(&content).is_ok() {
             return None;
         }
-        Some((author, text(c.message.split(|b| *b == b'\n').next()?)))
+        Some((author, c.subject()))
     }
 
     /// Returns the id shown to users: the content commit, or the record commit if a parent has the

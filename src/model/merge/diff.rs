@@ -48,25 +48,20 @@ pub fn diff(
 ) -> RecordResult<StateDiff> {
     let mut differ = StateDiffer {
         src,
-        a,
-        b,
+        states: [a, b],
         known,
-        groups: [BTreeMap::new(), BTreeMap::new()],
+        groups: Default::default(),
         unified: Default::default(),
         names: BTreeMap::new(),
         todo: BTreeSet::new(),
-        done: BTreeSet::new(),
         out: BTreeMap::new(),
     };
     let mut own = BTreeSet::new();
     trie::visit_differing(src, &[a.ids, b.ids], &mut |id, row: &[Option<&Record>]| {
-        let is_dir = |r: &Record| id == FileId::ROOT || r.kind() == Some(FileKind::Dir);
-        let moves_names = row.iter().flatten().any(|r| is_dir(r));
-        let mut places: Vec<NameEntry> = row
-            .iter()
-            .flatten()
-            .filter_map(|r| r.name_entry())
-            .collect();
+        let is_dir = |r: &Record| id == FileId::ROOT || r.is_dir();
+        let records = || row.iter().flatten();
+        let moves_names = records().any(|r| is_dir(r));
+        let mut places: Vec<NameEntry> = records().filter_map(|r| r.name_entry()).collect();
         // A change to a file affects every hard link.
         for (r, state) in row.iter().zip([a, b]) {
             if let Some(r) = r.filter(|r| r.derived.links > 0) {
@@ -79,16 +74,17 @@ pub fn diff(
                 differ.queue_name(place.parent, place.name)?;
             }
         }
-        let [before, after] = row else {
-            return Ok(());
-        };
-        let after = after.filter(|r| is_dir(r));
-        if after.is_some_and(|r| before.map(|b| &b.fields) != Some(&r.fields)) {
+        if row[B].is_some_and(|r| is_dir(r) && row[A].map(|b| &b.fields) != Some(&r.fields)) {
             own.extend(differ.dir_ids(B, id)?.first());
         }
         Ok(())
     })?;
-    differ.run()?;
+    let mut done = BTreeSet::new();
+    while let Some(dir) = differ.todo.pop_first() {
+        if done.insert(dir) {
+            differ.compare(dir)?;
+        }
+    }
     Ok(StateDiff {
         names: differ.out.into_values().collect(),
         dirs: own.into_iter().collect(),
@@ -101,8 +97,7 @@ const B: usize = 1;
 
 struct StateDiffer<'a> {
     src: RecordStore<'a>,
-    a: &'a RecordState,
-    b: &'a RecordState,
+    states: [&'a RecordState; 2],
     known: &'a dyn Fn(FileId) -> bool,
     /// Cached ids of unified directories, per state.
     groups: [BTreeMap<FileId, Vec<FileId>>; 2],
@@ -110,30 +105,22 @@ struct StateDiffer<'a> {
     /// Old and new names of the changed records, by canonical directory.
     names: BTreeMap<FileId, BTreeSet<EntryName>>,
     todo: BTreeSet<FileId>,
-    done: BTreeSet<FileId>,
     out: BTreeMap<(FileId, EntryName), ChangedName>,
 }
 
 impl StateDiffer<'_> {
     /// Returns the ids of a unified directory, or an empty list if the directory is not visible.
     fn dir_ids(&mut self, state: usize, dir: FileId) -> RecordResult<Vec<FileId>> {
-        if let Some(group) = self.groups.get(state).and_then(|g| g.get(&dir)) {
+        if let Some(group) = self.groups[state].get(&dir) {
             return Ok(group.clone());
         }
-        let [in_a, in_b] = &mut self.unified;
-        let (records, unified) = if state == A {
-            (self.a, in_a)
-        } else {
-            (self.b, in_b)
-        };
-        let place = records.record(self.src, dir)?.and_then(|r| r.name_entry());
+        let records = self.states[state];
+        let place = records.name_entry(self.src, dir)?;
         let group = match dir == FileId::ROOT || place.is_some() {
-            true => unified.ids(self.src, records, dir)?,
+            true => self.unified[state].ids(self.src, records, dir)?,
             false => Vec::new(),
         };
-        if let Some(groups) = self.groups.get_mut(state) {
-            groups.insert(dir, group.clone());
-        }
+        self.groups[state].insert(dir, group.clone());
         Ok(group)
     }
 
@@ -154,57 +141,38 @@ impl StateDiffer<'_> {
         Ok(())
     }
 
-    fn run(&mut self) -> RecordResult<()> {
-        while let Some(dir) = self.todo.pop_first() {
-            if self.done.insert(dir) {
-                self.compare(dir)?;
-            }
-        }
-        Ok(())
-    }
-
     fn compare(&mut self, dir: FileId) -> RecordResult<()> {
-        let stands = |group: Vec<FileId>| {
-            if group.first() == Some(&dir) {
-                group
-            } else {
-                Vec::new()
-            }
+        let stands = |group: Vec<FileId>| match group.first() == Some(&dir) {
+            true => group,
+            false => Vec::new(),
         };
+        let [a, b] = self.states;
         let before = stands(self.dir_ids(A, dir)?);
         let after = stands(self.dir_ids(B, dir)?);
         let names = self.names.remove(&dir).unwrap_or_default();
-        // Conflict-copy names depend on sibling names, so a change to such a name needs a full
-        // listing.
-        let simple = !names
-            .iter()
-            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
         let (mut old, mut new) = (Vec::new(), Vec::new());
-        if before == after && simple {
+        if before == after && !names.iter().any(conflict::affects_siblings) {
             for name in &names {
-                old.extend(visible::entries_for_name(self.src, self.a, &before, name)?);
-                new.extend(visible::entries_for_name(self.src, self.b, &after, name)?);
+                old.extend(visible::entries_for_name(self.src, a, &before, name)?);
+                new.extend(visible::entries_for_name(self.src, b, &after, name)?);
             }
         } else {
-            old = visible::list(self.src, self.a, &before)?;
-            new = visible::list(self.src, self.b, &after)?;
+            old = visible::list(self.src, a, &before)?;
+            new = visible::list(self.src, b, &after)?;
         }
         self.queue_regrouped_dirs(&old, B)?;
         self.queue_regrouped_dirs(&new, A)?;
         if !before.iter().chain(&after).any(|d| (self.known)(*d)) {
             return Ok(());
         }
-        let mut pairs: BTreeMap<EntryName, (Option<VisibleEntry>, Option<VisibleEntry>)> =
-            BTreeMap::new();
-        for s in old {
-            let name = s.name.clone();
-            pairs.entry(name).or_default().0 = Some(s);
+        let mut pairs: BTreeMap<EntryName, [Option<VisibleEntry>; 2]> = BTreeMap::new();
+        for (state, entries) in [(A, old), (B, new)] {
+            for entry in entries {
+                let pair = pairs.entry(entry.name.clone()).or_default();
+                pair[state] = Some(entry);
+            }
         }
-        for s in new {
-            let name = s.name.clone();
-            pairs.entry(name).or_default().1 = Some(s);
-        }
-        for (name, (before, after)) in pairs {
+        for (name, [before, after]) in pairs {
             if before != after {
                 let changed = ChangedName {
                     dir,

@@ -7,6 +7,7 @@
 //! aliases are allowed only as regular files passing `git fsck --strict`.
 
 use crate::base::id::Oid;
+use crate::model::merge::visible::VisibleEntry;
 use crate::model::record::model::FileKind;
 use crate::model::record::{RecordResult, RecordStore};
 use crate::storage::git::objects::ObjectKind;
@@ -28,11 +29,14 @@ pub fn escape(
 ) -> RecordResult<Vec<u8>> {
     if is_dot_git(name) || is_escaped(name) || may_fail_fsck(src, name, kind, blob)? {
         let (first, rest) = name.split_first().unwrap_or((&b'%', b""));
-        let mut out = format!("%{first:02X}").into_bytes();
-        out.extend_from_slice(rest);
-        return Ok(out);
+        return Ok([format!("%{first:02X}").as_bytes(), rest].concat());
     }
     Ok(name.to_vec())
+}
+
+/// Returns the name of an entry in a git tree.
+pub(super) fn git_name(src: RecordStore<'_>, entry: &VisibleEntry) -> RecordResult<Vec<u8>> {
+    escape(src, entry.name.as_bytes(), entry.kind, &entry.blob)
 }
 
 /// Returns the original name for a name in a git tree.
@@ -74,9 +78,7 @@ fn decode_first_byte(name: &[u8]) -> Option<Vec<u8>> {
         _ => None,
     };
     let first = (digit(high)? << 4) | digit(low)?;
-    let mut out = vec![first];
-    out.extend_from_slice(rest);
-    Some(out)
+    Some([&[first], rest].concat())
 }
 
 fn may_fail_fsck(
@@ -124,19 +126,19 @@ fn is_suspicious(line: &[u8]) -> bool {
 
 fn is_dot_git(name: &[u8]) -> bool {
     // git also checks every backslash-separated component.
-    let parts = name.split(|b| *b == b'\\');
-    let ntfs = parts.into_iter().any(|part| {
-        [&b".git"[..], b"git~1"]
-            .into_iter()
-            .any(|dot| strip_prefix_ignore_case(part, dot).is_some_and(is_ignored_by_ntfs))
-    });
-    ntfs || is_hfs_alias(name, b".git")
+    let is_alias = |part: &[u8]| is_ntfs_alias(part, b".git") || is_ntfs_alias(part, b"git~1");
+    name.split(|b| *b == b'\\').any(is_alias) || is_hfs_alias(name, b".git")
 }
 
 /// Strips `prefix`, ignoring ASCII case.
 fn strip_prefix_ignore_case<'a>(name: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = name.split_at_checked(prefix.len())?;
     head.eq_ignore_ascii_case(prefix).then_some(rest)
+}
+
+/// Returns whether NTFS treats `name` as `plain`.
+fn is_ntfs_alias(name: &[u8], plain: &[u8]) -> bool {
+    strip_prefix_ignore_case(name, plain).is_some_and(is_ignored_by_ntfs)
 }
 
 /// Whether NTFS would drop the rest of a name.
@@ -147,9 +149,7 @@ fn is_ignored_by_ntfs(rest: &[u8]) -> bool {
 
 fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     let dotted = [b".", plain].concat();
-    if is_hfs_alias(name, &dotted)
-        || strip_prefix_ignore_case(name, &dotted).is_some_and(is_ignored_by_ntfs)
-    {
+    if is_hfs_alias(name, &dotted) || is_ntfs_alias(name, &dotted) {
         return true;
     }
     let prefix = plain.get(..6).unwrap_or(plain);
@@ -162,11 +162,8 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     let Some((head, rest)) = name.split_at_checked(8) else {
         return false;
     };
-    let letters = head
-        .iter()
-        .zip(short)
-        .take_while(|(a, b)| a.eq_ignore_ascii_case(b))
-        .count();
+    let pairs = head.iter().zip(short);
+    let letters = pairs.take_while(|(a, b)| a.eq_ignore_ascii_case(b)).count();
     let digits = match head.get(letters..) {
         Some([b'~', b'1'..=b'9', digits @ ..]) => digits.iter().all(u8::is_ascii_digit),
         _ => false,
@@ -177,13 +174,7 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
 /// Returns whether HFS+ treats `name` as `plain`. HFS+ ignores case and some code points.
 fn is_hfs_alias(name: &[u8], plain: &[u8]) -> bool {
     // Like git, treat invalid UTF-8 as the end of the name.
-    let text = match std::str::from_utf8(name) {
-        Ok(text) => text,
-        Err(e) => name
-            .get(..e.valid_up_to())
-            .and_then(|n| std::str::from_utf8(n).ok())
-            .unwrap_or_default(),
-    };
+    let text = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let ignored = |c: &char| matches!(c, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
     let seen = text.chars().filter(|c| !ignored(c));
     seen.map(|c| c.to_ascii_lowercase())

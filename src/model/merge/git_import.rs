@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::model::merge::escape::{escape, unescape};
+use crate::model::merge::escape::{git_name, unescape};
 use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext};
 use crate::model::merge::project::{blob_of, mode_of};
@@ -22,8 +22,8 @@ use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry, default_mode};
 use crate::model::record::change::{MetadataUpdate, RecordChange};
 use crate::model::record::git_tree;
-use crate::model::record::git_tree::{EXECUTABLE, GITLINK, LINK, TREE, TreeEntry};
-use crate::model::record::model::FileKind;
+use crate::model::record::git_tree::{EXECUTABLE, TreeEntry};
+use crate::model::record::model::{FileKind, NO_BLOB};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore};
 use crate::storage::git::objects::{ObjectKind, id_of};
@@ -123,17 +123,15 @@ struct CommitImporter<'a> {
 impl CommitImporter<'_> {
     fn compare(&mut self, pair: &ImportTreePair) -> RecordResult<()> {
         let objs = self.ctx.src.objs;
-        let old = match pair.old {
-            Some(old) if old == pair.new => return Ok(()),
-            Some(old) => by_name(git_tree::read(objs, &old)?),
-            None => BTreeMap::new(),
-        };
-        let new = by_name(git_tree::read(objs, &pair.new)?);
+        if pair.old == Some(pair.new) {
+            return Ok(());
+        }
+        let old = git_tree::read_by_name(objs, pair.old)?;
+        let new = git_tree::read_by_name(objs, Some(pair.new))?;
         // List the state too, because the old git tree omits entries such as empty directories.
         let mut seen: BTreeMap<Vec<u8>, VisibleEntry> = BTreeMap::new();
-        for s in visible::list(self.ctx.src, self.pushed.base, &pair.dirs)? {
-            let name = escape(self.ctx.src, s.name.as_bytes(), s.kind, &s.blob)?;
-            seen.insert(name, s);
+        for s in self.ctx.list(&pair.dirs)? {
+            seen.insert(git_name(self.ctx.src, &s)?, s);
         }
         for (name, visible) in &seen {
             if old.contains_key(name) && !new.contains_key(name) {
@@ -156,20 +154,20 @@ impl CommitImporter<'_> {
         was: Option<Oid>,
         entry: TreeEntry,
     ) -> RecordResult<()> {
-        let path = join(&pair.path, &entry.name);
+        let path = git_tree::join_path(&pair.path, &entry.name);
         let Ok(name) = EntryName::new(unescape(&entry.name)) else {
             self.out.refused.push(path);
             return Ok(());
         };
+        // A file that becomes a directory, or the reverse, is removed and created anew.
+        let kept = visible.filter(|s| (s.kind == FileKind::Dir) == entry.is_tree());
+        if let (Some(replaced), None) = (visible, kept) {
+            self.remove_entry(replaced)?;
+        }
         if entry.is_tree() {
-            let dirs = match visible {
-                Some(s) if s.kind == FileKind::Dir => s.dirs.clone(),
-                other => {
-                    if let Some(file) = other {
-                        self.remove_entry(file)?;
-                    }
-                    vec![self.make_dir(pair, &path, name)?]
-                }
+            let dirs = match kept {
+                Some(dir) => dir.dirs.clone(),
+                None => vec![self.make_dir(&pair.dirs, &name, &path)?],
             };
             self.todo.push(ImportTreePair {
                 path,
@@ -177,41 +175,22 @@ impl CommitImporter<'_> {
                 old: was,
                 new: entry.id,
             });
-            return Ok(());
+        } else if let Some(file) = kept {
+            self.rewrite(&path, file, &entry)?;
+        } else {
+            self.added.push(PushedNewFile {
+                path,
+                dirs: pair.dirs.clone(),
+                name,
+                entry,
+            });
         }
-        match visible {
-            Some(s) if s.kind != FileKind::Dir => self.rewrite(&path, s, &entry),
-            other => {
-                if let Some(dir) = other {
-                    self.remove_entry(dir)?;
-                }
-                self.added.push(PushedNewFile {
-                    path,
-                    dirs: pair.dirs.clone(),
-                    name,
-                    entry,
-                });
-                Ok(())
-            }
-        }
+        Ok(())
     }
 
-    fn make_dir(
-        &mut self,
-        pair: &ImportTreePair,
-        path: &[u8],
-        name: EntryName,
-    ) -> RecordResult<FileId> {
-        let id = match self.known_id(&pair.dirs, &name)? {
-            Some(id) => id,
-            None => self.id_for(path)?,
-        };
-        let target = EntryTarget {
-            dirs: &pair.dirs,
-            name: &name,
-        };
-        let null = Oid::null(gix::hash::Kind::Sha1);
-        let made = intent::create(target, id, (FileKind::Dir, null));
+    fn make_dir(&mut self, dirs: &[FileId], name: &EntryName, path: &[u8]) -> RecordResult<FileId> {
+        let id = self.id_for_new(dirs, name, path)?;
+        let made = intent::create(EntryTarget { dirs, name }, id, (FileKind::Dir, NO_BLOB));
         self.out.changes.extend(made);
         Ok(id)
     }
@@ -228,12 +207,8 @@ impl CommitImporter<'_> {
         let (kind, blob) = self.content_of(visible, entry)?;
         let mut made = if visible.links > 0 {
             // git has no hard links, so the changed name becomes an independent file.
-            let target = EntryTarget {
-                dirs: &visible.parents,
-                name: &visible.name,
-            };
             let mut made = intent::delete(self.ctx, visible)?;
-            made.extend(intent::create(target, fresh, (kind, blob)));
+            made.extend(intent::create(visible.target(), fresh, (kind, blob)));
             made
         } else if kind == FileKind::Gitlink
             && visible.kind == kind
@@ -241,20 +216,13 @@ impl CommitImporter<'_> {
         {
             // A link beside its submodule's directory keeps its id, which ties the two together.
             let base = visible.versions.iter().map(|v| v.content).collect();
-            vec![RecordChange::Write {
-                id: visible.id(),
-                base,
-                kind,
-                blob,
-            }]
+            vec![RecordChange::write(visible.id(), base, (kind, blob))]
         } else {
             intent::write(self.ctx, visible, (kind, blob), fresh)?
         };
         self.supersede_unrecorded(&mut made, path);
         // Writing a conflict copy may create a new file, still without a mode.
-        let added = made
-            .iter()
-            .any(|c| matches!(c, RecordChange::Create { .. }));
+        let added = intent::creates_file(&made);
         self.out.changes.extend(made);
         if entry.mode != mode_of(visible) && kind.posix_kind() == FileKind::File {
             let field = set_mode(visible.mode, entry.mode);
@@ -275,7 +243,7 @@ impl CommitImporter<'_> {
         visible: &VisibleEntry,
         entry: &TreeEntry,
     ) -> RecordResult<intent::TypedBlob> {
-        let kind = kind_of(entry.mode);
+        let kind = entry.kind();
         let is_same_pointer = kind == FileKind::File
             && visible.kind == FileKind::Large
             && blob_of(self.ctx.src.objs, visible)? == entry.id;
@@ -291,7 +259,7 @@ impl CommitImporter<'_> {
         let mut todo = vec![visible.clone()];
         while let Some(s) = todo.pop() {
             if s.kind == FileKind::Dir {
-                todo.extend(visible::list(self.ctx.src, self.pushed.base, &s.dirs)?);
+                todo.extend(self.ctx.list(&s.dirs)?);
                 dirs.push(s);
             } else {
                 self.removed.push(s);
@@ -332,10 +300,8 @@ impl CommitImporter<'_> {
     /// sees the last name.
     fn preserve_link_copies(&mut self) -> RecordResult<()> {
         let (src, base) = (self.ctx.src, self.pushed.base);
-        let is_linked = |s: &&VisibleEntry| s.links > 0 || !s.link_records.is_empty();
-        let files: BTreeSet<FileId> = (self.acted.iter().filter(is_linked))
-            .map(VisibleEntry::id)
-            .collect();
+        let linked = self.acted.iter().filter(|s| s.has_other_names());
+        let files: BTreeSet<FileId> = linked.map(VisibleEntry::id).collect();
         for id in files {
             let Some(record) = base.record(src, id)? else {
                 continue;
@@ -348,33 +314,23 @@ impl CommitImporter<'_> {
                 let mut group = visible::entries_for_name(src, base, &dirs, &place.name)?;
                 group.retain(|s| s.versions.iter().any(|v| v.id == id));
                 // If a different file won the name, the linked file appears as a conflict copy.
-                let name = group
-                    .iter()
-                    .find(|s| s.role == EntryRole::Main || !s.link_records.is_empty());
-                all_gone &= match name {
+                let is_name =
+                    |s: &VisibleEntry| s.role == EntryRole::Main || !s.link_records.is_empty();
+                all_gone &= match group.iter().find(|s| is_name(s)) {
                     Some(name) => is_acted(name),
                     None => group.iter().all(is_acted),
                 };
-                let beside = |s: &VisibleEntry| {
-                    s.role != EntryRole::Main && s.link_records.is_empty() && !is_acted(s)
-                };
-                copies.extend(group.into_iter().filter(beside));
+                copies.extend(group.into_iter().filter(|s| !is_name(s) && !is_acted(s)));
             }
             if !all_gone {
                 continue;
             }
             for copy in copies {
                 let dir = copy.parents.first().copied().unwrap_or(FileId::ROOT);
-                let own = path_id(
-                    &[&dir.as_u128().to_be_bytes()[..], copy.name.as_bytes()].concat(),
-                    Some(self.pushed.commit),
-                );
+                let place = [&dir.as_u128().to_be_bytes()[..], copy.name.as_bytes()].concat();
+                let own = path_id(&place, Some(self.pushed.commit));
                 let mut made = intent::delete(self.ctx, &copy)?;
-                let target = EntryTarget {
-                    dirs: &copy.parents,
-                    name: &copy.name,
-                };
-                made.extend(intent::create_from(target, own, &copy));
+                made.extend(intent::create_from(copy.target(), own, &copy));
                 self.out.changes.extend(made);
             }
         }
@@ -389,15 +345,13 @@ impl CommitImporter<'_> {
             if visible.kind == FileKind::Gitlink {
                 continue;
             }
-            let bytes = (
-                visible.kind.posix_kind(),
-                blob_of(self.ctx.src.objs, visible)?,
-            );
+            let blob = blob_of(self.ctx.src.objs, visible)?;
+            let bytes = (visible.kind.posix_kind(), blob);
             removed.entry(bytes).or_default().push(i);
         }
         let mut added: BTreeMap<intent::TypedBlob, Vec<&PushedNewFile>> = BTreeMap::new();
         for new in &self.added {
-            let bytes = (kind_of(new.entry.mode), new.entry.id);
+            let bytes = (new.entry.kind(), new.entry.id);
             added.entry(bytes).or_default().push(new);
         }
         let mut out = BTreeMap::new();
@@ -432,17 +386,12 @@ impl CommitImporter<'_> {
         new: &PushedNewFile,
         from: Option<&VisibleEntry>,
     ) -> RecordResult<()> {
-        let fresh = match self.known_id(&new.dirs, &new.name)? {
-            Some(id) => id,
-            None => self.id_for(&new.path)?,
-        };
-        let target = EntryTarget {
-            dirs: &new.dirs,
-            name: &new.name,
-        };
+        let (dirs, name) = (&new.dirs, &new.name);
+        let fresh = self.id_for_new(dirs, name, &new.path)?;
+        let target = EntryTarget { dirs, name };
         let bytes = match from {
             Some(from) => self.content_of(from, &new.entry)?,
-            None => (kind_of(new.entry.mode), new.entry.id),
+            None => (new.entry.kind(), new.entry.id),
         };
         let kind = bytes.0;
         let mut made = match from {
@@ -469,19 +418,20 @@ impl CommitImporter<'_> {
         Ok(())
     }
 
-    /// Returns the id assigned to a new file by an unrecorded commit, if unused locally.
-    fn known_id(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Option<FileId>> {
+    /// Returns the id for a new file. Prefers an unused id that an unrecorded commit has assigned.
+    fn id_for_new(&self, dirs: &[FileId], name: &EntryName, path: &[u8]) -> RecordResult<FileId> {
         for id in self.pushed.unrecorded.ids(dirs, name) {
             let is_born = |c: &RecordChange| matches!(c, RecordChange::Create { id: other, .. } if *other == id);
-            let src = self.ctx.src;
-            if !self.out.changes.iter().any(is_born)
-                && self.pushed.base.record(src, id)?.is_none()
-                && self.pushed.current.record(src, id)?.is_none()
-            {
-                return Ok(Some(id));
+            if !self.out.changes.iter().any(is_born) && !self.is_taken(id)? {
+                return Ok(id);
             }
         }
-        Ok(None)
+        self.id_for(path)
+    }
+
+    fn is_taken(&self, id: FileId) -> RecordResult<bool> {
+        Ok(self.ctx.record(id)?.is_some()
+            || self.pushed.current.record(self.ctx.src, id)?.is_some())
     }
 
     /// Makes the writes also replace the versions from unrecorded commits.
@@ -499,11 +449,11 @@ impl CommitImporter<'_> {
         &self,
         made: &mut Vec<RecordChange>,
         new: &PushedNewFile,
-        (from, (kind, blob)): (Option<&VisibleEntry>, intent::TypedBlob),
+        (from, content): (Option<&VisibleEntry>, intent::TypedBlob),
         fresh: FileId,
     ) {
         let dots = self.pushed.unrecorded.dots(&new.path);
-        let same = from.is_none_or(|f| (f.kind, f.blob) == (kind, blob));
+        let same = from.is_none_or(|f| f.content() == content);
         if same && dots.is_empty() {
             return;
         }
@@ -514,12 +464,7 @@ impl CommitImporter<'_> {
         let id = moved.unwrap_or(fresh);
         let versions = from.map_or(&[][..], |f| &f.versions);
         let own = versions.iter().filter(|v| v.id == id).map(|v| v.content);
-        made.push(RecordChange::Write {
-            id,
-            base: own.chain(dots).collect(),
-            kind,
-            blob,
-        });
+        made.push(RecordChange::write(id, own.chain(dots).collect(), content));
     }
 
     /// Re-asserts files changed by an unrecorded commit and reverted by the push. The late records
@@ -546,28 +491,17 @@ impl CommitImporter<'_> {
 
     /// Looks up a git path in the base state.
     fn lookup_path(&self, path: &[u8]) -> RecordResult<Option<VisibleEntry>> {
-        let mut dirs = vec![FileId::ROOT];
-        let mut found: Option<VisibleEntry> = None;
-        for name in path.split(|b| *b == b'/') {
-            if let Some(above) = found.take() {
-                dirs = above.dirs;
-            }
-            let Ok(name) = EntryName::new(unescape(name)) else {
-                return Ok(None);
-            };
-            found = visible::lookup(self.ctx.src, self.pushed.base, &dirs, &name)?;
-            if found.is_none() {
-                return Ok(None);
-            }
+        let names = path.split(|b| *b == b'/').map(unescape).map(EntryName::new);
+        match names.collect::<Result<Vec<_>, _>>() {
+            Ok(names) => self.ctx.lookup_path(&names),
+            Err(_) => Ok(None),
         }
-        Ok(found)
     }
 
     fn id_for(&self, path: &[u8]) -> RecordResult<FileId> {
-        let (src, pushed) = (self.ctx.src, self.pushed);
-        let (mut id, mut salt) = (path_id(path, None), pushed.commit);
+        let (mut id, mut salt) = (path_id(path, None), self.pushed.commit);
         // A file that the folder moved elsewhere still has the id of its first path.
-        while pushed.base.record(src, id)?.is_some() || pushed.current.record(src, id)?.is_some() {
+        while self.is_taken(id)? {
             id = path_id(path, Some(salt));
             salt = id_of(ObjectKind::Blob, salt.as_slice());
         }
@@ -599,26 +533,6 @@ pub fn path_id(path: &[u8], commit: Option<Oid>) -> FileId {
 
 fn is_same(a: &VisibleEntry, b: &VisibleEntry) -> bool {
     (&a.parents, &a.name) == (&b.parents, &b.name)
-}
-
-fn by_name(entries: Vec<TreeEntry>) -> BTreeMap<Vec<u8>, TreeEntry> {
-    entries.into_iter().map(|e| (e.name.clone(), e)).collect()
-}
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    if dir.is_empty() {
-        return name.to_vec();
-    }
-    [dir, b"/", name].concat()
-}
-
-fn kind_of(mode: u32) -> FileKind {
-    match mode {
-        TREE => FileKind::Dir,
-        LINK => FileKind::Symlink,
-        GITLINK => FileKind::Gitlink,
-        _ => FileKind::File,
-    }
 }
 
 /// Applies git's executable flag to the mode `was`, preserving the remaining bits.

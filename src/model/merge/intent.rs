@@ -7,11 +7,12 @@
 
 mod hard_links;
 
+pub use crate::model::record::model::TypedBlob;
 pub use hard_links::{assert_primary_name, link};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{FileId, Oid};
+use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::model::merge::visible;
@@ -30,6 +31,29 @@ pub struct IntentContext<'a> {
     pub state: &'a RecordState,
 }
 
+impl IntentContext<'_> {
+    pub(crate) fn record(self, id: FileId) -> RecordResult<Option<Record>> {
+        self.state.record(self.src, id)
+    }
+
+    pub(crate) fn list(self, dirs: &[FileId]) -> RecordResult<Vec<VisibleEntry>> {
+        visible::list(self.src, self.state, dirs)
+    }
+
+    /// Returns the entry that `names` lead to from the root. The root itself has no entry.
+    pub(crate) fn lookup_path(self, names: &[EntryName]) -> RecordResult<Option<VisibleEntry>> {
+        let mut found: Option<VisibleEntry> = None;
+        for name in names {
+            let dirs = found.map_or_else(|| vec![FileId::ROOT], |above| above.dirs);
+            found = visible::lookup(self.src, self.state, &dirs, name)?;
+            if found.is_none() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
 /// The destination of a create, link or rename.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryTarget<'a> {
@@ -45,8 +69,15 @@ impl EntryTarget<'_> {
     }
 }
 
-/// A file type and a content blob.
-pub type TypedBlob = (FileKind, Oid);
+impl VisibleEntry {
+    /// Returns the place of the entry as the destination of an operation.
+    pub(crate) fn target(&self) -> EntryTarget<'_> {
+        EntryTarget {
+            dirs: &self.parents,
+            name: &self.name,
+        }
+    }
+}
 
 /// Creates a file, link or directory at an unused name.
 #[must_use]
@@ -65,11 +96,10 @@ pub fn create(target: EntryTarget<'_>, id: FileId, (kind, blob): TypedBlob) -> V
 pub fn create_from(target: EntryTarget<'_>, id: FileId, entry: &VisibleEntry) -> Vec<RecordChange> {
     let mut fields = attributes_of(entry);
     fields.push(MetadataUpdate::SetMtime(entry.mtime));
-    let fields = fields
-        .into_iter()
-        .map(|field| RecordChange::Field { id, field });
-    let born = create(target, id, (entry.kind, entry.blob));
-    born.into_iter().chain(fields).collect()
+    let mut out = create(target, id, entry.content());
+    let set = |field| RecordChange::Field { id, field };
+    out.extend(fields.into_iter().map(set));
+    out
 }
 
 /// Returns the updates copying the metadata of `entry`, except for the mtime.
@@ -78,14 +108,7 @@ pub fn attributes_of(entry: &VisibleEntry) -> Vec<MetadataUpdate> {
     let mut fields = vec![MetadataUpdate::SetMode(entry.mode)];
     fields.extend(entry.uid.map(MetadataUpdate::SetUid));
     fields.extend(entry.gid.map(MetadataUpdate::SetGid));
-    let xattrs = entry
-        .xattrs
-        .iter()
-        .map(|(name, value)| MetadataUpdate::SetXattr {
-            name: name.clone(),
-            value: Some(value.clone()),
-        });
-    fields.extend(xattrs);
+    fields.extend(MetadataUpdate::diff_xattrs(&BTreeMap::new(), &entry.xattrs));
     fields
 }
 
@@ -97,13 +120,13 @@ pub fn attributes_of(entry: &VisibleEntry) -> Vec<MetadataUpdate> {
 pub fn write(
     ctx: IntentContext<'_>,
     entry: &VisibleEntry,
-    (kind, blob): TypedBlob,
+    content: TypedBlob,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
-    if (kind, blob) == (entry.kind, entry.blob) {
+    if content == entry.content() {
         return Ok(Vec::new());
     }
-    write_always(ctx, entry, (kind, blob), fresh_id)
+    write_always(ctx, entry, content, fresh_id)
 }
 
 /// Like [`write()`], but creates a version even for unchanged content, so later operations can
@@ -114,36 +137,28 @@ pub fn write(
 pub fn write_always(
     ctx: IntentContext<'_>,
     entry: &VisibleEntry,
-    (kind, blob): TypedBlob,
+    content: TypedBlob,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
     if !entry.link_records.is_empty() {
-        return hard_links::write_link(ctx, entry, (kind, blob));
+        return hard_links::write_link(ctx, entry, content);
     }
     let primary = match primary_version(ctx, entry)? {
         Some(primary) if !needs_new_file(ctx, entry)? => primary,
-        _ => return write_as_new_file(ctx, entry, (kind, blob), fresh_id),
+        _ => return write_as_new_file(ctx, entry, content, fresh_id),
     };
     let mut out = drop_versions(ctx, &entry.versions, Some(primary.id))?;
-    out.push(RecordChange::Write {
-        id: primary.id,
-        base: dots_of(&entry.versions, primary.id),
-        kind,
-        blob,
-    });
-    let record = ctx.state.record(ctx.src, primary.id)?;
+    out.push(write_versions(primary.id, &entry.versions, content));
+    let Some(record) = ctx.record(primary.id)? else {
+        return Ok(out);
+    };
     let mut location = primary.location;
-    if let (EntryRole::Copy { .. }, Some(record)) = (&entry.role, &record) {
+    if entry.role != EntryRole::Main {
         // A different file holds the original name. Make the conflict name the file's real name.
-        out.push(relocate(record, target_of(entry), None));
+        out.push(relocate(&record, entry.target(), None));
         location = PENDING_DOT;
     }
-    out.extend(mark_sibling_copies(
-        record.as_ref(),
-        primary.id,
-        &entry.versions,
-        location,
-    ));
+    out.extend(mark_sibling_copies(&record, &entry.versions, location));
     Ok(out)
 }
 
@@ -159,7 +174,10 @@ pub fn needs_new_file(ctx: IntentContext<'_>, entry: &VisibleEntry) -> RecordRes
     match (primary_version(ctx, entry)?, &entry.role) {
         (None, _) => Ok(true),
         (Some(_), EntryRole::Main) => Ok(false),
-        (Some(k), EntryRole::Copy { .. }) => has_merged_siblings(ctx, k.id, &entry.versions),
+        (Some(k), EntryRole::Copy { .. }) => {
+            let record = ctx.record(k.id)?;
+            Ok(record.is_some_and(|r| !merged_siblings(&r, &entry.versions).is_empty()))
+        }
     }
 }
 
@@ -174,7 +192,7 @@ pub fn write_as_new_file(
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
     let mut out = drop_versions(ctx, &entry.versions, None)?;
-    out.extend(create(target_of(entry), fresh_id, bytes));
+    out.extend(create(entry.target(), fresh_id, bytes));
     Ok(out)
 }
 
@@ -188,31 +206,16 @@ pub fn reassert(
     entry: &VisibleEntry,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
-    let file = match (primary_version(ctx, entry)?, &entry.role) {
-        (Some(primary), EntryRole::Main) if entry.link_records.is_empty() && entry.links == 0 => {
-            Some(primary)
-        }
-        _ => None,
-    };
-    let record = file.map_or(Ok(None), |f| ctx.state.record(ctx.src, f.id))?;
-    let (Some(file), Some(record)) = (file, record) else {
+    let is_simple = entry.role == EntryRole::Main && !entry.has_other_names();
+    let file = primary_version(ctx, entry)?.filter(|_| is_simple);
+    let Some(record) = file.map_or(Ok(None), |f| ctx.record(f.id))? else {
         let mut out = delete(ctx, entry)?;
-        out.extend(create_from(target_of(entry), fresh_id, entry));
+        out.extend(create_from(entry.target(), fresh_id, entry));
         return Ok(out);
     };
-    let write = RecordChange::Write {
-        id: file.id,
-        base: dots_of(&entry.versions, file.id),
-        kind: entry.kind,
-        blob: entry.blob,
-    };
-    let mut out = vec![relocate(&record, target_of(entry), None), write];
-    out.extend(mark_sibling_copies(
-        Some(&record),
-        file.id,
-        &entry.versions,
-        PENDING_DOT,
-    ));
+    let write = write_versions(record.id, &entry.versions, entry.content());
+    let mut out = vec![relocate(&record, entry.target(), None), write];
+    out.extend(mark_sibling_copies(&record, &entry.versions, PENDING_DOT));
     Ok(out)
 }
 
@@ -234,15 +237,25 @@ pub fn delete_in_batch(
     entry: &VisibleEntry,
     all: &[VersionRef],
 ) -> RecordResult<Vec<RecordChange>> {
-    let mut out = Vec::new();
-    for id in &entry.dirs {
-        out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
-    }
-    if entry.dirs.is_empty() {
-        out.extend(hard_links::remove_name(ctx, entry, all)?);
-    }
+    let mut out = remove_entry(ctx, entry, all)?;
     if entry.role == EntryRole::Main {
         out.extend(mark_remaining_copies(ctx, entry, None, all)?);
+    }
+    Ok(out)
+}
+
+/// Removes a directory or a name of a file, without regard to the conflict copies of the name.
+fn remove_entry(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    all: &[VersionRef],
+) -> RecordResult<Vec<RecordChange>> {
+    if entry.dirs.is_empty() {
+        return hard_links::remove_name(ctx, entry, all);
+    }
+    let mut out = Vec::new();
+    for id in &entry.dirs {
+        out.extend(ctx.record(*id)?.map(|r| drop_or_unlink(&r)));
     }
     Ok(out)
 }
@@ -265,19 +278,13 @@ pub fn rename(
     if !entry.link_records.is_empty() {
         return hard_links::rename_link(ctx, entry, target, replaced);
     }
-    let over: &[VersionRef] = replaced.map_or(&[], |r| &r.versions);
-    let mut out = Vec::new();
     // Replacing a hard-linked file removes only the name, not the versions.
-    let other_names = replaced.filter(|r| !r.link_records.is_empty() || r.links > 0);
-    if let Some(r) = other_names {
-        out.extend(hard_links::remove_name(ctx, r, &[])?);
-    }
-    for id in replaced.iter().flat_map(|r| &r.dirs) {
-        out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
-    }
-    let over: &[VersionRef] = match replaced {
-        Some(r) if !r.dirs.is_empty() || other_names.is_some() => &[],
-        _ => over,
+    let (mut out, over) = match replaced {
+        Some(r) if r.has_other_names() || !r.dirs.is_empty() => {
+            (remove_entry(ctx, r, &[])?, &[][..])
+        }
+        Some(r) => (Vec::new(), &r.versions[..]),
+        None => (Vec::new(), &[][..]),
     };
     let all: Vec<VersionRef> = entry.versions.iter().chain(over).copied().collect();
     let at_target = match replaced {
@@ -289,43 +296,28 @@ pub fn rename(
         (_, Some(there)) if entry.versions.iter().any(|v| v.id == there.id) => {
             let id = there.id;
             out.extend(drop_versions(ctx, &all, Some(id))?);
-            out.push(RecordChange::Write {
-                id,
-                base: dots_of(&all, id),
-                kind: entry.kind,
-                blob: entry.blob,
-            });
-            let record = ctx.state.record(ctx.src, id)?;
-            out.extend(mark_sibling_copies(
-                record.as_ref(),
-                id,
-                &all,
-                there.location,
-            ));
+            out.push(write_versions(id, &all, entry.content()));
+            if let Some(record) = ctx.record(id)? {
+                out.extend(mark_sibling_copies(&record, &all, there.location));
+            }
         }
         (Some(primary), _) => {
             let id = primary.id;
             out.extend(drop_versions(ctx, &all, Some(id))?);
-            if let Some(record) = ctx.state.record(ctx.src, id)? {
+            if let Some(record) = ctx.record(id)? {
                 // The target may show a sibling version of the file, deduplicated by equal content.
                 out.extend(drop_file_versions(&record, &dots_of(over, id)));
-                let from = (entry.parents.first().copied(), &entry.name);
-                let prev = match (&entry.role, from.0) {
-                    (EntryRole::Main, Some(dir)) => Some((dir, from.1.clone())),
+                let prev = match (&entry.role, entry.parents.first()) {
+                    (EntryRole::Main, Some(dir)) => Some((*dir, entry.name.clone())),
                     _ => record.name_entry().map(|p| (p.parent, p.name)),
                 };
                 out.push(relocate(&record, target, prev));
-                out.extend(mark_sibling_copies(Some(&record), id, &all, PENDING_DOT));
+                out.extend(mark_sibling_copies(&record, &all, PENDING_DOT));
                 let own = dots_of(&entry.versions, id);
                 if entry.merged && own.len() > 1 {
                     // The new path may select a different merge driver, so write the merged content
                     // as a version.
-                    out.push(RecordChange::Write {
-                        id,
-                        base: dots_of(&all, id),
-                        kind: entry.kind,
-                        blob: entry.blob,
-                    });
+                    out.push(write_versions(id, &all, entry.content()));
                 }
             }
             if entry.role == EntryRole::Main {
@@ -350,15 +342,11 @@ fn rename_dir(
     let mut out = Vec::new();
     for id in replaced.iter().flat_map(|r| &r.dirs) {
         if !entry.dirs.contains(id) {
-            out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
+            out.extend(ctx.record(*id)?.map(|r| drop_or_unlink(&r)));
         }
     }
     for id in &entry.dirs {
-        let Some(record) = ctx.state.record(ctx.src, *id)? else {
-            continue;
-        };
-        let prev = record.name_entry().map(|p| (p.parent, p.name));
-        out.push(relocate(&record, target, prev));
+        out.extend(ctx.record(*id)?.map(|r| move_record(&r, target)));
     }
     out.extend(mark_remaining_copies(ctx, entry, None, &[])?);
     Ok(out)
@@ -369,8 +357,7 @@ fn rename_dir(
 pub fn is_plain_file(entry: &VisibleEntry) -> bool {
     entry.kind.posix_kind() == FileKind::File
         && entry.role == EntryRole::Main
-        && entry.link_records.is_empty()
-        && entry.links == 0
+        && !entry.has_other_names()
 }
 
 /// Writes new content over `seen`, the entry as the writer saw it. Every write through a mount ends
@@ -385,25 +372,19 @@ pub fn is_plain_file(entry: &VisibleEntry) -> bool {
 pub fn write_over(
     ctx: IntentContext<'_>,
     (id, seen): (FileId, &VisibleEntry),
-    (kind, blob): TypedBlob,
+    content: TypedBlob,
     fresh_id: FileId,
 ) -> RecordResult<Vec<RecordChange>> {
     let now = visible::lookup(ctx.src, ctx.state, &seen.parents, &seen.name)?;
     // Use the current entry: a commit in progress at the time of the write may have changed the
     // blob.
     if let Some(now) = now.filter(|n| n.versions == seen.versions) {
-        return write_always(ctx, &now, (kind, blob), fresh_id);
+        return write_always(ctx, &now, content, fresh_id);
     }
     let dots = |id| seen.versions.iter().filter(move |v| v.id == id);
     let base = dots(id).map(|v| v.content).collect();
-    let mut out = vec![RecordChange::Write {
-        id,
-        base,
-        kind,
-        blob,
-    }];
-    let others: BTreeSet<FileId> = seen.versions.iter().map(|v| v.id).collect();
-    for id in others.into_iter().filter(|other| *other != id) {
+    let mut out = vec![RecordChange::write(id, base, content)];
+    for id in files_of(&seen.versions).filter(|other| *other != id) {
         out.push(RecordChange::Drop {
             id,
             content: dots(id).map(|v| v.content).collect(),
@@ -416,19 +397,16 @@ pub fn write_over(
 /// Sets metadata on every file behind `entry`.
 #[must_use]
 pub fn set_fields(entry: &VisibleEntry, fields: &[MetadataUpdate]) -> Vec<RecordChange> {
-    let ids: BTreeSet<FileId> = entry.versions.iter().map(|v| v.id).collect();
-    let each = ids.into_iter().flat_map(|id| {
-        let set = fields.iter().map(move |field| (id, field.clone()));
-        set.map(|(id, field)| RecordChange::Field { id, field })
+    let each = files_of(&entry.versions).flat_map(|id| {
+        let fields = fields.iter().cloned();
+        fields.map(move |field| RecordChange::Field { id, field })
     });
     each.collect()
 }
 
-fn target_of(entry: &VisibleEntry) -> EntryTarget<'_> {
-    EntryTarget {
-        dirs: &entry.parents,
-        name: &entry.name,
-    }
+/// Returns whether changes create a file, as a write to a conflict copy may.
+pub(crate) fn creates_file(changes: &[RecordChange]) -> bool {
+    (changes.iter()).any(|c| matches!(c, RecordChange::Create { .. }))
 }
 
 /// Selects the version identifying the file to keep when `entry` is written or moved.
@@ -451,12 +429,29 @@ fn primary_version(
     Ok((!is_main).then_some(first))
 }
 
+/// Returns the files that have any of `versions`, in order.
+pub(crate) fn files_of(versions: &[VersionRef]) -> impl Iterator<Item = FileId> {
+    BTreeSet::from_iter(versions.iter().map(|v| v.id)).into_iter()
+}
+
+/// Returns the sorted dots of those `versions` that belong to the file `id`.
 fn dots_of(versions: &[VersionRef], id: FileId) -> Vec<Dot> {
     let own = versions.iter().filter(|v| v.id == id);
-    own.map(|v| v.content)
-        .collect::<BTreeSet<Dot>>()
-        .into_iter()
-        .collect()
+    Vec::from_iter(BTreeSet::from_iter(own.map(|v| v.content)))
+}
+
+/// Writes `content` over those `versions` that belong to the file `id`.
+pub(crate) fn write_versions(
+    id: FileId,
+    versions: &[VersionRef],
+    content: TypedBlob,
+) -> RecordChange {
+    RecordChange::write(id, dots_of(versions, id), content)
+}
+
+/// Moves a record from its visible location.
+fn move_record(record: &Record, to: EntryTarget<'_>) -> RecordChange {
+    relocate(record, to, record.name_entry().map(|p| (p.parent, p.name)))
 }
 
 fn relocate(
@@ -464,7 +459,7 @@ fn relocate(
     to: EntryTarget<'_>,
     prev: Option<(FileId, EntryName)>,
 ) -> RecordChange {
-    let entry = record.visible_location().map(|l| l.stamp.dot());
+    let entry = record.location_dot();
     let all = record.location.iter().map(|l| l.stamp.dot()).chain(entry);
     RecordChange::Move {
         id: record.id,
@@ -481,27 +476,23 @@ fn drop_versions(
     versions: &[VersionRef],
     except: Option<FileId>,
 ) -> RecordResult<Vec<RecordChange>> {
-    let ids: BTreeMap<FileId, ()> = versions.iter().map(|v| (v.id, ())).collect();
     let mut out = Vec::new();
-    for id in ids.into_keys().filter(|id| Some(*id) != except) {
-        if let Some(record) = ctx.state.record(ctx.src, id)? {
+    for id in files_of(versions).filter(|id| Some(*id) != except) {
+        if let Some(record) = ctx.record(id)? {
             let dots = dots_of(versions, id);
             out.extend(drop_file_versions(&record, &dots));
             // Mark the remaining versions as copies to prevent new merges. Exempt an existing merge
             // or else the latest unmarked version, the current or future holder of the original
             // name.
-            let place = record.visible_location().map(|l| l.stamp.dot());
-            let place = place.unwrap_or(PENDING_DOT);
+            let place = record.location_dot().unwrap_or(PENDING_DOT);
             let stays =
                 |c: &&FileVersion| !dots.contains(&c.stamp.dot()) && !c.copy_at.contains(&place);
             let mut free = merged_siblings(&record, versions);
             if free.is_empty() {
                 free.extend(record.content.iter().find(stays).map(|c| c.stamp.dot()));
             }
-            let beside = mark_sibling_copies(Some(&record), id, versions, place).into_iter();
-            out.extend(beside.filter(
-                |c| !matches!(c, RecordChange::MarkCopy { content, .. } if free.contains(content)),
-            ));
+            let copies = sibling_dots(&record, versions).filter(|dot| !free.contains(dot));
+            out.extend(copies.map(|dot| mark_copy(id, dot, place)));
         }
     }
     Ok(out)
@@ -517,84 +508,50 @@ fn merged_siblings(record: &Record, acted_on: &[VersionRef]) -> Vec<Dot> {
         .unwrap_or_default()
 }
 
-/// Returns whether the file has a text merge not involving `acted_on`.
-fn has_merged_siblings(
-    ctx: IntentContext<'_>,
-    id: FileId,
-    acted_on: &[VersionRef],
-) -> RecordResult<bool> {
-    let record = ctx.state.record(ctx.src, id)?;
-    Ok(record.is_some_and(|r| !merged_siblings(&r, acted_on).is_empty()))
-}
-
 /// Drops the versions `dots`, or the whole file if no version would remain.
 fn drop_file_versions(record: &Record, dots: &[Dot]) -> Option<RecordChange> {
     if dots.is_empty() {
         return None;
     }
-    let others = record
-        .visible_versions()
-        .iter()
-        .any(|c| !dots.contains(&c.stamp.dot()));
-    if !others {
-        return Some(drop_or_unlink(record));
-    }
-    Some(RecordChange::Drop {
-        id: record.id,
-        content: dots.to_vec(),
-        location: Vec::new(),
+    let is_dropped = |c: &FileVersion| dots.contains(&c.stamp.dot());
+    Some(match record.visible_versions().iter().all(is_dropped) {
+        true => drop_or_unlink(record),
+        false => RecordChange::drop_versions(record.id, dots.to_vec()),
     })
 }
 
 /// Deletes a file, or only unlinks the primary name if the file has hard links.
 fn drop_or_unlink(record: &Record) -> RecordChange {
-    let all = drop_all(record);
-    match all {
-        RecordChange::Drop {
-            id,
-            content,
-            location,
-        } if record.derived.links > 0 => RecordChange::Unlink {
-            id,
-            content,
-            location,
-        },
-        other => other,
+    if record.derived.links == 0 {
+        return RecordChange::drop_all(record);
+    }
+    let (content, location) = record.all_dots();
+    RecordChange::Unlink {
+        id: record.id,
+        content,
+        location,
     }
 }
 
-fn drop_all(record: &Record) -> RecordChange {
-    let content = record.content.iter().chain(&record.derived.content);
-    let location = record
-        .location
-        .iter()
-        .chain(record.derived.location.as_deref());
-    RecordChange::Drop {
-        id: record.id,
-        content: content.map(|c| c.stamp.dot()).collect(),
-        location: location.map(|l| l.stamp.dot()).collect(),
-    }
+/// Returns the dots of the file's versions outside `acted_on`.
+fn sibling_dots(record: &Record, acted_on: &[VersionRef]) -> impl Iterator<Item = Dot> {
+    let acted_on = dots_of(acted_on, record.id);
+    let all = record.content.iter().map(|c| c.stamp.dot());
+    all.filter(move |dot| !acted_on.contains(dot))
 }
 
 /// Marks the file's versions outside `acted_on` as permanent conflict copies.
-fn mark_sibling_copies(
-    record: Option<&Record>,
-    id: FileId,
-    acted_on: &[VersionRef],
-    location: Dot,
-) -> Vec<RecordChange> {
-    let acted_on = dots_of(acted_on, id);
-    let others = record
-        .into_iter()
-        .flat_map(|r| &r.content)
-        .map(|c| c.stamp.dot())
-        .filter(|dot| !acted_on.contains(dot));
-    let mark = |content| RecordChange::MarkCopy {
+fn mark_sibling_copies(record: &Record, acted_on: &[VersionRef], at: Dot) -> Vec<RecordChange> {
+    let siblings = sibling_dots(record, acted_on);
+    siblings.map(|dot| mark_copy(record.id, dot, at)).collect()
+}
+
+fn mark_copy(id: FileId, content: Dot, location: Dot) -> RecordChange {
+    RecordChange::MarkCopy {
         id,
         content,
         location,
-    };
-    others.map(mark).collect()
+    }
 }
 
 fn writes(change: &RecordChange, file: FileId) -> bool {
@@ -617,11 +574,7 @@ fn mark_remaining_copies(
         }
         if !other.link_records.is_empty() {
             let names = other.link_records.iter().filter(|l| Some(l.id) != except);
-            out.extend(names.map(|l| RecordChange::MarkCopy {
-                id: l.id,
-                content: l.content,
-                location: l.location,
-            }));
+            out.extend(names.map(|l| mark_copy(l.id, l.content, l.location)));
             continue;
         }
         let others = other.versions.iter().filter(|v| Some(v.id) != except);
@@ -632,19 +585,10 @@ fn mark_remaining_copies(
                 // version.
                 content = PENDING_DOT;
                 if !out.iter().any(|c| writes(c, v.id)) {
-                    out.push(RecordChange::Write {
-                        id: v.id,
-                        base: dots_of(&other.versions, v.id),
-                        kind: other.kind,
-                        blob: other.blob,
-                    });
+                    out.push(write_versions(v.id, &other.versions, other.content()));
                 }
             }
-            out.push(RecordChange::MarkCopy {
-                id: v.id,
-                content,
-                location: v.location,
-            });
+            out.push(mark_copy(v.id, content, v.location));
         }
     }
     Ok(out)

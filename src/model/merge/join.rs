@@ -11,9 +11,7 @@ use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::commit;
 use crate::model::record::commit::{RecordCommit, UnrecordedCommit, has_seen};
 use crate::model::record::draft::{DotResolver, StateDraft};
-use crate::model::record::model::{
-    FileKind, FileLocation, FileMetadata, FileVersion, LwwRegister, Record,
-};
+use crate::model::record::model::{FileKind, FileLocation, FileMetadata, FileVersion, Record};
 use crate::model::record::refs::{RefValue, VolumeRefs};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, trie};
@@ -61,10 +59,7 @@ impl From<&RecordCommit> for MergeHead {
 /// id.
 #[must_use]
 pub fn maximal(heads: &[MergeHead]) -> Vec<&MergeHead> {
-    let mut by_id: BTreeMap<Oid, &MergeHead> = BTreeMap::new();
-    for h in heads {
-        by_id.insert(h.commit, h);
-    }
+    let by_id: BTreeMap<Oid, &MergeHead> = heads.iter().map(|h| (h.commit, h)).collect();
     let all: Vec<&MergeHead> = by_id.into_values().collect();
     let below = |a: &MergeHead, b: &MergeHead| {
         // Commits with a duplicate dot appear as mutual ancestors. Keep the two sides of such a
@@ -101,11 +96,8 @@ pub fn join(
         draft.set(id, Some(join_record(id, &heads, row)))
     })?;
     if rest.iter().any(|h| h.state.refs != first.state.refs) {
-        let mut all = Vec::with_capacity(heads.all.len());
-        for h in &heads.all {
-            all.push(h.state.refs(src)?);
-        }
-        *draft.refs_mut()? = join_refs(&heads, &all);
+        let all: RecordResult<Vec<_>> = heads.all.iter().map(|h| h.state.refs(src)).collect();
+        *draft.refs_mut()? = join_refs(&heads, &all?);
     }
     draft.derive_parts()?;
     draft.finish()
@@ -129,10 +121,8 @@ impl<'a> JoinInputs<'a> {
         for h in all {
             let mut own = Vec::new();
             for c in h.unrecorded.iter().filter(|c| !h.has_seen(c.dot)) {
-                if !all.iter().any(|o| o.has_seen(c.dot)) {
-                    continue;
-                }
-                if let Some(id) = dots.record_commit(c.dot)?
+                if all.iter().any(|o| o.has_seen(c.dot))
+                    && let Some(id) = dots.record_commit(c.dot)?
                     && commit::decode(src.objs, &id)?.head.content == Some(c.content)
                 {
                     own.push(c.dot);
@@ -202,54 +192,32 @@ fn join_record(id: FileId, heads: &JoinInputs<'_>, row: &[Option<&Record>]) -> R
     let mut kinds = contents.iter().copied().flatten().peekable();
     let is_file = kinds.peek().is_some() && kinds.all(in_git);
     record.location = heads.survivors(&locations, |l| l.stamp, |_| is_file);
-    record.fields = rows.iter().fold(FileMetadata::default(), |sum, r| {
-        join_fields(&sum, &r.fields)
-    });
+    record.fields = join_fields(rows);
     record
 }
 
-/// Merges metadata, taking the later value per field.
-#[must_use]
-pub fn join_fields(a: &FileMetadata, b: &FileMetadata) -> FileMetadata {
-    FileMetadata {
-        mode: later(a.mode, b.mode),
-        mtime: later(a.mtime, b.mtime),
-        uid: later(a.uid, b.uid),
-        gid: later(a.gid, b.gid),
-        xattrs: if a.xattrs == b.xattrs {
-            a.xattrs.clone()
-        } else {
-            let names: BTreeSet<_> = a.xattrs.keys().chain(b.xattrs.keys()).collect();
-            let of = |f: &FileMetadata, name| f.xattrs.get(name).cloned();
-            let each = names.into_iter().filter_map(|name| {
-                let value = later(of(a, name), of(b, name))?;
-                Some((name.clone(), value))
-            });
-            each.collect()
-        },
-    }
-}
-
-fn later<T: Ord>(a: Option<LwwRegister<T>>, b: Option<LwwRegister<T>>) -> Option<LwwRegister<T>> {
-    match (a, b) {
-        (Some(a), Some(b)) => {
-            // Equal stamps with different values imply a faulty peer. Break the tie by value to
-            // stay deterministic.
-            let first = (a.stamp, &a.value) >= (b.stamp, &b.value);
-            Some(if first { a } else { b })
+/// Merges the metadata of records, taking the latest value per field.
+pub(super) fn join_fields<'a>(records: impl IntoIterator<Item = &'a Record>) -> FileMetadata {
+    let mut sum = FileMetadata::default();
+    for Record { fields, .. } in records {
+        sum.mode = sum.mode.max(fields.mode);
+        sum.mtime = sum.mtime.max(fields.mtime);
+        sum.uid = sum.uid.max(fields.uid);
+        sum.gid = sum.gid.max(fields.gid);
+        for (name, value) in &fields.xattrs {
+            if sum.xattrs.get(name) < Some(value) {
+                sum.xattrs.insert(name.clone(), value.clone());
+            }
         }
-        (a, b) => a.or(b),
     }
+    sum
 }
 
 fn join_refs(heads: &JoinInputs<'_>, all: &[VolumeRefs]) -> VolumeRefs {
     let names: BTreeSet<&String> = all.iter().flat_map(|r| r.0.keys()).collect();
     let mut out = VolumeRefs::default();
     for name in names {
-        let lists: Vec<&[RefValue]> = all
-            .iter()
-            .map(|r| r.0.get(name).map_or(&[][..], Vec::as_slice))
-            .collect();
+        let lists: Vec<&[RefValue]> = all.iter().map(|r| r.values(name)).collect();
         let mut left = heads.survivors(&lists, |v| v.stamp, |_| false);
         left.sort_unstable_by(|a, b| b.cmp(a));
         if !left.is_empty() {

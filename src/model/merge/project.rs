@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::model::merge::escape::escape;
+use crate::model::merge::escape::{escape, git_name};
 use crate::model::merge::visible;
 use crate::model::merge::visible::VisibleEntry;
 use crate::model::record::git_tree;
 use crate::model::record::git_tree::{
     EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry,
 };
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::{FileKind, NO_BLOB, Record};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, conflict, trie};
 use crate::storage::chunk::{manifest, pointer};
@@ -99,7 +99,7 @@ impl TreeProjector<'_> {
             if above_is_noted || dir == FileId::ROOT {
                 return Ok(());
             }
-            let Some(place) = self.new.record(self.src, dir)?.and_then(|r| r.name_entry()) else {
+            let Some(place) = self.new.name_entry(self.src, dir)? else {
                 return Ok(());
             };
             (dir, name) = (place.parent, place.name);
@@ -156,7 +156,7 @@ impl TreeProjector<'_> {
         let mut names = Vec::new();
         let mut at = *first;
         while at != FileId::ROOT && names.len() < DEPTH_MAX {
-            let Some(place) = old.record(self.src, at)?.and_then(|r| r.name_entry()) else {
+            let Some(place) = old.name_entry(self.src, at)? else {
                 return Ok(None);
             };
             names.push(place.name);
@@ -165,14 +165,9 @@ impl TreeProjector<'_> {
         let (mut group, mut tree) = (vec![FileId::ROOT], Some(root));
         for name in names.iter().rev() {
             group = visible::dirs_at(self.src, old, &group, name)?;
-            let null = Oid::null(gix::hash::Kind::Sha1);
-            let name = escape(self.src, name.as_bytes(), FileKind::Dir, &null)?;
-            tree = match tree {
-                None => None,
-                Some(tree) => git_tree::find(self.src.objs, &tree, &name)?
-                    .filter(TreeEntry::is_tree)
-                    .map(|e| e.id),
-            };
+            let name = escape(self.src, name.as_bytes(), FileKind::Dir, &NO_BLOB)?;
+            let entry = tree.map_or(Ok(None), |it| git_tree::find(self.src.objs, &it, &name))?;
+            tree = entry.filter(TreeEntry::is_tree).map(|e| e.id);
         }
         Ok((group == dirs).then_some(tree))
     }
@@ -184,16 +179,10 @@ impl TreeProjector<'_> {
             entries: GitTreeEdits::new(),
             subdirs: Vec::new(),
         };
-        let names: BTreeSet<&EntryName> = dirs
-            .iter()
-            .filter_map(|d| self.changed.get(d))
-            .flatten()
-            .collect();
-        // Conflict-copy names depend on similar and on truncated sibling names. A change to such a
-        // name forces a full rebuild of the directory.
-        let simple = !names
-            .iter()
-            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
+        let changed = dirs.iter().filter_map(|d| self.changed.get(d));
+        let names: BTreeSet<&EntryName> = changed.flatten().collect();
+        // A name that affects its siblings forces a full rebuild of the directory.
+        let simple = !names.iter().copied().any(conflict::affects_siblings);
         let kept = if simple { self.old_tree(dirs)? } else { None };
         let (Some(kept), Some((old, _))) = (kept, self.old) else {
             for visible in visible::list(self.src, self.new, dirs)? {
@@ -204,13 +193,7 @@ impl TreeProjector<'_> {
         frame.old = kept;
         for name in &names {
             for visible in visible::entries_for_name(self.src, old, dirs, name)? {
-                let name = escape(
-                    self.src,
-                    visible.name.as_bytes(),
-                    visible.kind,
-                    &visible.blob,
-                )?;
-                frame.entries.insert(name, None);
+                frame.entries.insert(git_name(self.src, &visible)?, None);
             }
         }
         for name in &names {
@@ -225,21 +208,13 @@ impl TreeProjector<'_> {
         if !visible.kind.is_in_git() {
             return Ok(());
         }
-        let name = escape(
-            self.src,
-            visible.name.as_bytes(),
-            visible.kind,
-            &visible.blob,
-        )?;
+        let name = git_name(self.src, visible)?;
         if visible.kind == FileKind::Dir {
             frame.subdirs.push((name, visible.dirs.clone()));
             return Ok(());
         }
-        let entry = TreeEntry {
-            mode: mode_of(visible),
-            name: name.clone(),
-            id: blob_of(self.src.objs, visible)?,
-        };
+        let blob = blob_of(self.src.objs, visible)?;
+        let entry = TreeEntry::new(mode_of(visible), name.clone(), blob);
         frame.entries.insert(name, Some(entry));
         Ok(())
     }
@@ -247,11 +222,7 @@ impl TreeProjector<'_> {
 
 fn insert_tree(frame: &mut ProjectionFrame, name: Vec<u8>, tree: Option<Oid>) {
     if let Some(id) = tree {
-        let entry = TreeEntry {
-            mode: TREE,
-            name: name.clone(),
-            id,
-        };
+        let entry = TreeEntry::new(TREE, name.clone(), id);
         frame.entries.insert(name, Some(entry));
     }
 }
@@ -277,14 +248,8 @@ pub fn mode_of(visible: &VisibleEntry) -> u32 {
     match visible.kind {
         FileKind::Dir => TREE,
         FileKind::File | FileKind::Large if visible.mode & 0o100 != 0 => EXECUTABLE,
-        FileKind::File
-        | FileKind::Large
-        | FileKind::Fifo
-        | FileKind::Socket
-        | FileKind::CharDevice(_)
-        | FileKind::BlockDevice(_)
-        | FileKind::Link(_) => FILE,
         FileKind::Symlink => LINK,
         FileKind::Gitlink => GITLINK,
+        _ => FILE,
     }
 }

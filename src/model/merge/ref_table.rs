@@ -51,22 +51,14 @@ impl RefTable {
     pub fn derive(graph: CommitGraph<'_>, stored: VolumeRefs) -> RecordResult<Self> {
         let default = stored.default_branch(graph.objs)?;
         let mut candidates = Vec::new();
-        for (name, values) in stored
-            .0
-            .iter()
-            .filter(|(name, _)| !ref_name::is_internal(name))
-        {
+        for (name, values) in stored.0.iter().filter(|it| !ref_name::is_internal(it.0)) {
             candidates.extend(distinct_values(graph, name, name, values)?);
         }
         // A branch that lost the race to become the default remains an ordinary branch.
         for choice in stored.default_choices(graph.objs)? {
             if choice.name != default {
-                candidates.extend(distinct_values(
-                    graph,
-                    &choice.name,
-                    DEFAULT,
-                    choice.value.as_slice(),
-                )?);
+                let values = choice.value.as_slice();
+                candidates.extend(distinct_values(graph, &choice.name, DEFAULT, values)?);
             }
         }
         let mut taken = BTreeSet::from([default.clone()]);
@@ -184,17 +176,15 @@ fn claim_name(taken: &mut BTreeSet<String>, name: &str) -> bool {
 
 /// Claims `NAME.conflict-HEX`. If that fails, flattens `NAME` into one short, plain component.
 fn claim_conflict_name(taken: &mut BTreeSet<String>, entry: &VisibleRef, fits: bool) -> String {
+    let pushed = &entry.pushed_as;
     let suffix = format!(".conflict-{}", entry.to.to_hex_with_len(8));
-    let beside = format!("{}{suffix}", entry.pushed_as);
+    let beside = format!("{pushed}{suffix}");
     if fits && claim_name(taken, &beside) {
         return beside;
     }
-    let is_branch = fits && entry.pushed_as.starts_with(BRANCHES);
+    let is_branch = fits && pushed.starts_with(BRANCHES);
     let prefix = if is_branch { BRANCHES } else { TAGS };
-    let short = entry
-        .pushed_as
-        .strip_prefix(prefix)
-        .unwrap_or(&entry.pushed_as);
+    let short = pushed.strip_prefix(prefix).unwrap_or(pushed);
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let flat: String = short.chars().map(plain).take(FLAT_NAME_CHARS).collect();
     let mut name = format!("{prefix}{flat}{suffix}");

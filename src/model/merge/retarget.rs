@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::model::record::change::RecordChange;
-use crate::model::record::model::{FileKind, FileVersion, Record};
+use crate::model::record::model::{FileKind, FileVersion, NO_BLOB, Record};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore};
 use crate::storage::chunk::{manifest, pointer};
@@ -53,10 +53,8 @@ fn git_form(src: RecordStore<'_>, version: &FileVersion) -> RecordResult<(FileKi
     if version.kind == FileKind::Large
         && let Ok(head) = manifest::parse_head(&src.objs.get(&version.blob, ObjectKind::Blob)?)
     {
-        return Ok((
-            FileKind::File,
-            id_of(ObjectKind::Blob, &pointer::pointer(&head)),
-        ));
+        let pointer = id_of(ObjectKind::Blob, &pointer::pointer(&head));
+        return Ok((FileKind::File, pointer));
     }
     Ok((version.kind, version.blob))
 }
@@ -67,13 +65,12 @@ fn add_equal_versions(
     current: &Record,
     dots: &mut Vec<Dot>,
 ) -> RecordResult<()> {
-    let named = then
-        .visible_versions()
-        .iter()
-        .filter(|c| dots.contains(&c.stamp.dot()));
-    let intended = named
-        .map(|c| git_form(src, c))
-        .collect::<RecordResult<Vec<_>>>()?;
+    let mut intended = Vec::new();
+    for version in then.visible_versions() {
+        if dots.contains(&version.stamp.dot()) {
+            intended.push(git_form(src, version)?);
+        }
+    }
     for version in current.visible_versions() {
         if !dots.contains(&version.stamp.dot()) && intended.contains(&git_form(src, version)?) {
             dots.push(version.stamp.dot());
@@ -104,15 +101,15 @@ fn recreate_directories(
 ) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
     while checked.insert(dir)
-        && now.record(src, dir)?.and_then(|r| r.name_entry()).is_none()
-        && let Some(place) = base.record(src, dir)?.and_then(|r| r.name_entry())
+        && now.name_entry(src, dir)?.is_none()
+        && let Some(place) = base.name_entry(src, dir)?
     {
         out.push(RecordChange::Create {
             id: dir,
             parent: place.parent,
             name: place.name,
             kind: FileKind::Dir,
-            blob: Oid::null(gix::hash::Kind::Sha1),
+            blob: NO_BLOB,
         });
         dir = place.parent;
     }

@@ -19,7 +19,9 @@ use crate::model::merge::visible::VisibleEntry;
 use crate::model::record::RecordResult;
 use crate::model::record::change::{MetadataUpdate, RecordChange};
 use crate::model::record::commit::RecordCommit;
-use crate::model::record::model::{FileKind, FileLocation, FileMetadata, FileVersion, Record};
+use crate::model::record::model::{
+    FileKind, FileLocation, FileMetadata, FileVersion, LwwRegister, Record,
+};
 use crate::model::record::state::RecordState;
 
 /// How many earlier versions are searched for the one that a previous plan separated.
@@ -138,10 +140,8 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             writer_place,
             writer_state,
         };
-        match self
-            .context
-            .is_edit(old, (written.kind, written.blob), method)
-        {
+        let new = (written.kind, written.blob);
+        match self.context.is_edit(old, new, method) {
             Some(false) => self.separate(&race, old)?,
             // An editor's save is no rename, and must not undo one.
             Some(true) if hides_move => self.repeat_move(&race),
@@ -156,7 +156,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     /// # Errors
     /// If a state cannot be read.
     pub fn add_local_write(&mut self, opened: &VisibleEntry, dot: Dot) -> RecordResult<()> {
-        let record = self.at.state.record(self.at.src, opened.id())?;
+        let record = self.at.record(opened.id())?;
         let (Some(record), Some(parent)) = (&record, opened.parents.first()) else {
             return Ok(());
         };
@@ -182,45 +182,32 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             return Ok(());
         }
         let placed = opened.versions.first().map_or(dot, |v| v.location);
-        let writer_state = self
-            .context
-            .find_commit(placed)?
-            .map_or(*self.at.state, |c| c.state);
+        let placing = self.context.find_commit(placed)?;
+        let writer_state = placing.map_or(*self.at.state, |c| c.state);
         let writer_place = FileLocation {
             stamp: written.stamp,
             parent: *parent,
             name: opened.name.clone(),
             prev: None,
         };
-        self.separate(
-            &MoveWriteRace {
-                record,
-                written,
-                moved,
-                at_move,
-                writer_place,
-                writer_state,
-            },
-            old,
-        )
+        let race = MoveWriteRace {
+            record,
+            written,
+            moved,
+            at_move,
+            writer_place,
+            writer_state,
+        };
+        self.separate(&race, old)
     }
 
     /// Gives the written content a file of its own, and the moved file its `old` content.
-    fn separate(&mut self, race: &MoveWriteRace<'_>, (kind, blob): TypedBlob) -> RecordResult<()> {
+    fn separate(&mut self, race: &MoveWriteRace<'_>, old: TypedBlob) -> RecordResult<()> {
         self.place_written(race)?;
         let (id, base) = (race.record.id, vec![race.written.stamp.dot()]);
         self.changes.push(match race.record.content.len() {
-            1 => RecordChange::Write {
-                id,
-                base,
-                kind,
-                blob,
-            },
-            _ => RecordChange::Drop {
-                id,
-                content: base,
-                location: Vec::new(),
-            },
+            1 => RecordChange::write(id, base, old),
+            _ => RecordChange::drop_versions(id, base),
         });
         if race.record.location.contains(&race.writer_place) {
             self.repeat_move(race);
@@ -245,18 +232,14 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         self.restore_directories(*parent, &race.writer_state)?;
         let dirs = visible::unified_dir_ids(src, state, *parent)?;
         let content = (race.written.kind, race.written.blob);
-        let mut id = self.context.mint_id();
+        let (mut id, target) = (self.context.mint_id(), EntryTarget { dirs: &dirs, name });
         match visible::lookup(src, state, &dirs, name)? {
             Some(there) if self.is_separated_earlier(&there, race)? => {
                 self.changes
                     .extend(intent::write(self.at, &there, content, id)?);
                 id = there.id();
             }
-            _ => self.changes.extend(intent::create(
-                EntryTarget { dirs: &dirs, name },
-                id,
-                content,
-            )),
+            _ => self.changes.extend(intent::create(target, id, content)),
         }
         if let Some((_, at_write)) = self.record_at(race.written.stamp.dot(), race.record.id)? {
             self.set_fields(id, &at_write.fields);
@@ -294,11 +277,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     fn restore_directories(&mut self, mut id: FileId, from: &RecordState) -> RecordResult<()> {
         let mut missing = Vec::new();
         while id != FileId::ROOT
-            && self
-                .at
-                .state
-                .record(self.at.src, id)?
-                .is_none_or(|r| r.name_entry().is_none())
+            && self.at.state.name_entry(self.at.src, id)?.is_none()
             && self.restored_dirs.insert(id)
             && let Some(dir) = from.record(self.at.src, id)?
             && let (Some(place), Some(content)) = (dir.name_entry(), content_of(&dir))
@@ -334,13 +313,8 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             fields.uid.map(|f| MetadataUpdate::SetUid(f.value)),
             fields.gid.map(|f| MetadataUpdate::SetGid(f.value)),
         ];
-        let xattrs = fields
-            .xattrs
-            .iter()
-            .map(|(name, f)| MetadataUpdate::SetXattr {
-                name: name.clone(),
-                value: f.value.clone(),
-            });
+        let xattrs = (fields.xattrs.clone().into_iter())
+            .map(|(name, LwwRegister { value, .. })| MetadataUpdate::SetXattr { name, value });
         let all = plain.into_iter().flatten().chain(xattrs);
         self.changes
             .extend(all.map(|field| RecordChange::Field { id, field }));

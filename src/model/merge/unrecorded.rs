@@ -89,21 +89,18 @@ impl UnrecordedCommits {
             if parents.contains(&tree) {
                 continue;
             }
-            let new = entries(objs, tree)?;
+            let new = git_tree::read_by_name(objs, tree)?;
             let mut old = Vec::with_capacity(parents.len());
             for p in parents {
-                old.push(entries(objs, p)?);
+                old.push(git_tree::read_by_name(objs, p)?);
             }
-            let names: BTreeSet<&Vec<u8>> = new
-                .keys()
-                .chain(old.iter().flat_map(|o| o.keys()))
-                .collect();
-            for name in names {
+            let old_names = old.iter().flat_map(BTreeMap::keys);
+            for name in BTreeSet::from_iter(new.keys().chain(old_names)) {
                 let now = new.get(name);
                 if old.iter().any(|o| o.get(name) == now) {
                     continue;
                 }
-                let at = join(&path, name);
+                let at = git_tree::join_path(&path, name);
                 let subtree = |e: Option<&TreeEntry>| e.filter(|e| e.is_tree()).map(|e| e.id);
                 let was: Vec<Option<&TreeEntry>> = old.iter().map(|o| o.get(name)).collect();
                 let is_file = |e: &TreeEntry| !e.is_tree();
@@ -118,22 +115,4 @@ impl UnrecordedCommits {
         }
         Ok(())
     }
-}
-
-fn entries(
-    objs: &dyn ObjectStore,
-    tree: Option<Oid>,
-) -> RecordResult<BTreeMap<Vec<u8>, TreeEntry>> {
-    let all = match tree {
-        Some(tree) => git_tree::read(objs, &tree)?,
-        None => Vec::new(),
-    };
-    Ok(all.into_iter().map(|e| (e.name.clone(), e)).collect())
-}
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    if dir.is_empty() {
-        return name.to_vec();
-    }
-    [dir, b"/", name].concat()
 }

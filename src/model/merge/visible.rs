@@ -19,7 +19,7 @@ use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::join::join_fields;
 use crate::model::record::model::{
-    FileKind, FileMetadata, FileVersion, Record, XattrName, oid_bytes,
+    FileKind, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob, XattrName, oid_bytes,
 };
 use crate::model::record::state::{RecordState, link_list, read_list};
 use crate::model::record::{RecordResult, RecordStore, conflict};
@@ -47,6 +47,17 @@ pub struct VersionRef {
     pub location: Dot,
     /// Whether the version is the file's latest.
     pub is_latest: bool,
+}
+
+impl VersionRef {
+    fn new(id: FileId, version: &FileVersion, location: Dot, is_latest: bool) -> Self {
+        Self {
+            id,
+            content: version.stamp.dot(),
+            location,
+            is_latest,
+        }
+    }
 }
 
 /// A directory entry as seen by users, after conflict resolution.
@@ -92,6 +103,16 @@ impl VisibleEntry {
         let first = self.versions.first().map(|v| v.id);
         let dir = self.dirs.first().copied();
         dir.or(first).unwrap_or_default()
+    }
+
+    /// Returns the type and the blob.
+    pub(crate) fn content(&self) -> TypedBlob {
+        (self.kind, self.blob)
+    }
+
+    /// Returns whether the entry is a hard link, or a file that has hard links.
+    pub(crate) fn has_other_names(&self) -> bool {
+        self.links > 0 || !self.link_records.is_empty()
     }
 }
 
@@ -147,9 +168,7 @@ pub fn list(
         if let Some(main) = group.main() {
             out.insert(name.clone(), main);
         }
-        if group.has_copies() {
-            beside.extend(group.copies(&mut |n| Ok(placed.contains_key(n)))?);
-        }
+        beside.extend(group.copies(&mut |n| Ok(placed.contains_key(n)))?);
     }
     for copy in beside {
         out.entry(copy.name.clone()).or_insert(copy);
@@ -206,7 +225,7 @@ impl UnifiedDirCache {
         let mut at = dir;
         let mut climbed = BTreeSet::new();
         while at != FileId::ROOT && !self.0.contains_key(&at) && climbed.insert(at) {
-            let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
+            let Some(place) = state.name_entry(src, at)? else {
                 return Ok(vec![dir]);
             };
             steps.push((at, place.name));
@@ -232,8 +251,7 @@ pub(crate) fn dirs_at(
     let mut out = BTreeSet::new();
     for parent in parents {
         for id in state.files_at(src, *parent, name)? {
-            let record = state.record(src, id)?;
-            if record.and_then(|r| r.kind()) == Some(FileKind::Dir) {
+            if state.record(src, id)?.is_some_and(|r| r.is_dir()) {
                 out.insert(id);
             }
         }
@@ -269,6 +287,17 @@ struct NameCandidate {
     version: VersionRef,
     marked: bool,
     merged: bool,
+}
+
+impl NameCandidate {
+    fn new(id: FileId, version: &FileVersion, placed: Stamp, is_latest: bool) -> Self {
+        Self {
+            rank: (version.stamp.max(placed), version.stamp, id),
+            version: VersionRef::new(id, version, placed.dot(), is_latest),
+            marked: version.copy_at.contains(&placed.dot()),
+            merged: false,
+        }
+    }
 }
 
 /// The files located at the same name.
@@ -322,13 +351,10 @@ impl<'a> NameGroup<'a> {
             let Some(record) = state.record(src, *id)? else {
                 continue;
             };
-            if record.kind() == Some(FileKind::Dir) {
-                group.dirs.push(*id);
-            } else {
-                match record.kind().and_then(FileKind::link_target) {
-                    Some(target) => group.add_link(&record, target)?,
-                    None => group.add(&record),
-                }
+            match record.kind() {
+                Some(FileKind::Dir) => group.dirs.push(*id),
+                Some(FileKind::Link(target)) => group.add_link(&record, target)?,
+                _ => group.add(&record),
             }
             group.records.push(record);
         }
@@ -350,22 +376,12 @@ impl<'a> NameGroup<'a> {
         let Some(place) = record.visible_location() else {
             return;
         };
-        let text = record.derived.text.as_ref();
         for (i, c) in record.visible_versions().iter().enumerate() {
-            let dot = c.stamp.dot();
-            let merged = text.filter(|t| t.versions.contains(&dot));
-            let key = (c.kind, merged.map_or(c.blob, |t| t.blob));
-            self.candidates.entry(key).or_default().push(NameCandidate {
-                rank: (c.stamp.max(place.stamp), c.stamp, record.id),
-                version: VersionRef {
-                    id: record.id,
-                    content: dot,
-                    location: place.stamp.dot(),
-                    is_latest: i == 0,
-                },
-                marked: c.copy_at.contains(&place.stamp.dot()),
-                merged: merged.is_some(),
-            });
+            let merged = record.merged_blob(c);
+            let mut candidate = NameCandidate::new(record.id, c, place.stamp, i == 0);
+            candidate.merged = merged.is_some();
+            let key = (c.kind, merged.unwrap_or(c.blob));
+            self.candidates.entry(key).or_default().push(candidate);
         }
     }
 
@@ -376,96 +392,51 @@ impl<'a> NameGroup<'a> {
         let (Some(file), Some(place)) = (file, record.visible_location()) else {
             return Ok(());
         };
-        let (Some(first), Some(own)) = (
-            file.visible_versions().first(),
-            record.visible_versions().first(),
-        ) else {
+        let (versions, own) = (file.visible_versions(), record.visible_versions());
+        let ([first, ..], [own, ..]) = (versions, own) else {
             return Ok(());
         };
-        if file
-            .kind()
-            .is_none_or(|k| k == FileKind::Dir || k.link_target().is_some())
-        {
+        if matches!(first.kind, FileKind::Dir | FileKind::Link(_)) {
             return Ok(());
         }
-        let location = place.stamp.dot();
-        let null = Oid::null(gix::hash::Kind::Sha1);
-        self.candidates
-            .entry((FileKind::Link(target), null))
-            .or_default()
-            .push(NameCandidate {
-                rank: (own.stamp.max(place.stamp), own.stamp, record.id),
-                version: VersionRef {
-                    id: record.id,
-                    content: own.stamp.dot(),
-                    location,
-                    is_latest: true,
-                },
-                marked: own.copy_at.contains(&location),
-                merged: false,
-            });
-        let text = file.derived.text.as_ref();
-        let is_beside = |c: &&FileVersion| {
-            c.blob != first.blob && text.is_none_or(|t| !t.versions.contains(&c.stamp.dot()))
-        };
-        let beside: Vec<FileVersion> = file
-            .visible_versions()
-            .iter()
-            .filter(is_beside)
-            .cloned()
-            .collect();
-        if !beside.is_empty() && file.visible_location().is_none() {
-            let all = read_list(self.src, self.state, link_list(target))?;
-            for c in beside.iter().filter(|_| all.first() == Some(&record.id)) {
-                self.candidates
-                    .entry((c.kind, c.blob))
-                    .or_default()
-                    .push(NameCandidate {
-                        rank: (c.stamp, c.stamp, target),
-                        version: VersionRef {
-                            id: target,
-                            content: c.stamp.dot(),
-                            location,
-                            is_latest: false,
-                        },
-                        marked: true,
-                        merged: false,
-                    });
+        let link = NameCandidate::new(record.id, own, place.stamp, true);
+        let key = (FileKind::Link(target), NO_BLOB);
+        self.candidates.entry(key).or_default().push(link);
+        let is_beside = |c: &FileVersion| c.blob != first.blob && file.merged_blob(c).is_none();
+        if versions.iter().any(is_beside)
+            && file.visible_location().is_none()
+            && read_list(self.src, self.state, link_list(target))?.first() == Some(&record.id)
+        {
+            for c in versions.iter().filter(|c| is_beside(c)) {
+                let copy = NameCandidate {
+                    rank: (c.stamp, c.stamp, target),
+                    marked: true,
+                    ..NameCandidate::new(target, c, place.stamp, false)
+                };
+                let key = (c.kind, c.blob);
+                self.candidates.entry(key).or_default().push(copy);
             }
         }
         self.targets.insert(target, file);
         Ok(())
     }
 
-    fn has_copies(&self) -> bool {
-        self.candidates.len() > usize::from(self.winner.is_some())
-    }
-
     fn main(&self) -> Option<VisibleEntry> {
         if self.dirs.is_empty() {
             let key = self.winner?;
-            let candidates = self.candidates.get(&key)?;
-            return Some(self.file_entry(key, candidates, self.name.clone(), EntryRole::Main));
+            return Some(self.file_entry(key, self.candidates.get(&key)?));
         }
-        let null = Oid::null(gix::hash::Kind::Sha1);
         let of_dirs = self.records.iter().filter(|r| self.dirs.contains(&r.id));
         let mut versions: Vec<VersionRef> = Vec::new();
         let mut latest = Stamp::default();
         for record in of_dirs {
-            if let (Some(c), Some(l)) =
-                (record.visible_versions().first(), record.visible_location())
-            {
+            if let ([c, ..], Some(location)) = (record.visible_versions(), record.location_dot()) {
                 latest = latest.max(c.stamp);
-                versions.push(VersionRef {
-                    id: record.id,
-                    content: c.stamp.dot(),
-                    location: l.stamp.dot(),
-                    is_latest: true,
-                });
+                versions.push(VersionRef::new(record.id, c, location, true));
             }
         }
         versions.sort_unstable();
-        let mut entry = self.entry((FileKind::Dir, null), versions, latest);
+        let mut entry = self.entry((FileKind::Dir, NO_BLOB), versions, latest);
         entry.dirs.clone_from(&self.dirs);
         Some(entry)
     }
@@ -487,10 +458,10 @@ impl<'a> NameGroup<'a> {
                 digits += 4;
                 name = conflict::name(self.name, &hash[..digits.min(hash.len())]);
             }
-            let role = EntryRole::Copy {
-                of: self.name.clone(),
-            };
-            out.push(self.file_entry(*key, candidates, name, role));
+            let mut copy = self.file_entry(*key, candidates);
+            let of = std::mem::replace(&mut copy.name, name);
+            copy.role = EntryRole::Copy { of };
+            out.push(copy);
         }
         Ok(out)
     }
@@ -510,14 +481,10 @@ impl<'a> NameGroup<'a> {
             FileKind::Large => 9,
         }]);
         match kind {
-            FileKind::CharDevice(n) | FileKind::BlockDevice(n) => {
-                hasher.update(&n.to_be_bytes());
-            }
-            FileKind::Link(id) => {
-                hasher.update(&id.as_u128().to_be_bytes());
-            }
-            _ => {}
-        }
+            FileKind::CharDevice(n) | FileKind::BlockDevice(n) => hasher.update(&n.to_be_bytes()),
+            FileKind::Link(id) => hasher.update(&id.as_u128().to_be_bytes()),
+            _ => &mut hasher,
+        };
         hasher.update(blob.as_slice());
         let mut shortest = conflict::HEX_DIGITS;
         if conflict::parse(self.name).is_some() {
@@ -527,98 +494,51 @@ impl<'a> NameGroup<'a> {
         (hasher.finalize().to_hex().to_string(), shortest)
     }
 
-    fn file_entry(
-        &self,
-        key: (FileKind, Oid),
-        candidates: &[NameCandidate],
-        name: EntryName,
-        role: EntryRole,
-    ) -> VisibleEntry {
-        if let Some(file) = key.0.link_target().and_then(|t| self.targets.get(&t)) {
-            return self.link_entry(file, candidates, name, role);
-        }
+    fn file_entry(&self, key: TypedBlob, candidates: &[NameCandidate]) -> VisibleEntry {
         let versions = candidates.iter().map(|p| p.version).collect();
-        let latest = candidates
-            .iter()
-            .map(|p| p.rank.1)
-            .max()
-            .unwrap_or_default();
-        let mut entry = self.entry(key, versions, latest);
+        if let Some(file) = key.0.link_target().and_then(|t| self.targets.get(&t))
+            && let Some(first) = file.visible_versions().first()
+        {
+            return self.link_entry(file, first, versions);
+        }
+        let latest = candidates.iter().map(|p| p.rank.1).max();
+        let mut entry = self.entry(key, versions, latest.unwrap_or_default());
         entry.merged = candidates.iter().any(|p| p.merged);
-        entry.name = name;
-        entry.role = role;
         entry
     }
 
-    /// Builds the entry of a hard link from the target file.
+    /// Builds the entry of a hard link from the target file and its latest version.
     fn link_entry(
         &self,
         file: &Record,
-        candidates: &[NameCandidate],
-        name: EntryName,
-        role: EntryRole,
+        first: &FileVersion,
+        links: Vec<VersionRef>,
     ) -> VisibleEntry {
-        let contents = file.visible_versions();
-        let text = file.derived.text.as_ref();
-        let first = contents.first();
-        let blob = |c: &FileVersion| {
-            let merged = text.filter(|t| t.versions.contains(&c.stamp.dot()));
-            merged.map_or(c.blob, |t| t.blob)
-        };
-        let key = first.map(|c| (c.kind, blob(c)));
-        let (kind, bytes) = key.unwrap_or((FileKind::File, Oid::null(gix::hash::Kind::Sha1)));
-        let same = contents
-            .iter()
-            .enumerate()
-            .filter(|(_, c)| blob(c) == bytes);
-        let location = file
-            .visible_location()
-            .map(|l| l.stamp.dot())
-            .unwrap_or_default();
-        let versions = same.map(|(i, c)| VersionRef {
-            id: file.id,
-            content: c.stamp.dot(),
-            location,
-            is_latest: i == 0,
-        });
-        let versions: Vec<VersionRef> = versions.collect();
-        let latest = first.map(|c| c.stamp).unwrap_or_default();
-        let mut entry = self.entry((kind, bytes), versions, latest);
-        entry.merged = text.is_some_and(|t| t.blob == bytes);
-        entry.link_records = candidates.iter().map(|p| p.version).collect();
-        let here = u32::try_from(entry.link_records.len()).unwrap_or(u32::MAX);
+        let blob_of = |c: &FileVersion| file.merged_blob(c).unwrap_or(c.blob);
+        let (blob, location) = (blob_of(first), file.location_dot().unwrap_or_default());
+        let all = file.visible_versions().iter().enumerate();
+        let same = all.filter(|(_, c)| blob_of(c) == blob);
+        let versions = same.map(|(i, c)| VersionRef::new(file.id, c, location, i == 0));
+        let mut entry = self.entry((first.kind, blob), versions.collect(), first.stamp);
+        entry.merged = file.derived.text.as_ref().is_some_and(|t| t.blob == blob);
+        let here = u32::try_from(links.len()).unwrap_or(u32::MAX);
         entry.links = entry.links.saturating_sub(here - 1);
-        entry.name = name;
-        entry.role = role;
+        entry.link_records = links;
         entry
     }
 
-    fn entry(
-        &self,
-        (kind, blob): (FileKind, Oid),
-        versions: Vec<VersionRef>,
-        latest: Stamp,
-    ) -> VisibleEntry {
+    /// Builds a main entry with the merged metadata of the files behind `versions`.
+    fn entry(&self, content: TypedBlob, versions: Vec<VersionRef>, latest: Stamp) -> VisibleEntry {
+        let (kind, blob) = content;
         let ids: BTreeSet<FileId> = versions.iter().map(|v| v.id).collect();
-        let targets = self.targets.values();
-        let files = self
-            .records
-            .iter()
-            .chain(targets)
-            .filter(|r| ids.contains(&r.id));
+        let all = self.records.iter().chain(self.targets.values());
+        let files = all.filter(|r| ids.contains(&r.id));
         // Count the names besides the current name. Without a primary name, the current name is
         // among the links.
-        let others = files.clone().map(|r| {
-            r.derived
-                .links
-                .saturating_sub(u32::from(r.name_entry().is_none()))
-        });
+        let is_link = |r: &Record| u32::from(r.name_entry().is_none());
+        let others = (files.clone()).map(|r| r.derived.links.saturating_sub(is_link(r)));
         let links = others.max().unwrap_or(0);
-        let fields = files.fold(FileMetadata::default(), |sum, r| {
-            join_fields(&sum, &r.fields)
-        });
-        let set = fields.xattrs.into_iter();
-        let xattrs = set.filter_map(|(name, v)| Some((name, v.value?))).collect();
+        let fields = join_fields(files);
         let written = i64::try_from(latest.hlc.wall_ms()).unwrap_or(0);
         let written = written.saturating_mul(1_000_000);
         VisibleEntry {
@@ -628,9 +548,7 @@ impl<'a> NameGroup<'a> {
             dirs: Vec::new(),
             kind,
             blob,
-            mode: fields
-                .mode
-                .map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
+            mode: (fields.mode).map_or_else(|| default_mode(kind), |f| f.value & 0o7777),
             mtime: fields.mtime.map_or(written, |f| f.value),
             uid: fields.uid.map(|f| f.value),
             gid: fields.gid.map(|f| f.value),
@@ -638,7 +556,7 @@ impl<'a> NameGroup<'a> {
             merged: false,
             link_records: Vec::new(),
             links,
-            xattrs,
+            xattrs: fields.into_xattrs(),
         }
     }
 }

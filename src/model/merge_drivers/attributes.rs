@@ -50,27 +50,22 @@ fn lookup<T: Default>(
     }
     // Treat a parser panic as absent attributes. The outcome is the same on every node.
     let named = catch_unwind(AssertUnwindSafe(|| {
-        match_patterns(files, path, name, &convert)
+        match_patterns(files, path, name, convert)
     }));
-    named.unwrap_or_default()
+    named.ok().flatten().unwrap_or_default()
 }
 
-fn match_patterns<T: Default>(
+fn match_patterns<T>(
     files: &[GitAttributesFile],
     path: &[u8],
     name: &str,
-    convert: &impl Fn(StateRef<'_>) -> T,
-) -> T {
+    convert: impl Fn(StateRef<'_>) -> T,
+) -> Option<T> {
     let mut collection = MetadataCollection::default();
     let mut search = Search::default();
     let macros = b"[attr]binary -diff -merge -text";
     let source = PathBuf::from("[builtin]");
-    if search
-        .add_patterns_buffer(macros, source, None, &mut collection, true)
-        .is_err()
-    {
-        return T::default();
-    }
+    (search.add_patterns_buffer(macros, source, None, &mut collection, true)).ok()?;
     for (dir, bytes) in files.iter().filter(|(_, bytes)| bytes.len() <= BYTES_MAX) {
         // The paths serve only for matching and are never opened.
         let root = PathBuf::from("/");
@@ -78,18 +73,14 @@ fn match_patterns<T: Default>(
         let source = dir.join(FILE_NAME);
         // git accepts macros only in the top-level file.
         let at_top = dir == root;
-        if search
-            .add_patterns_buffer(bytes, source, Some(&root), &mut collection, at_top)
-            .is_err()
-        {
+        let added = search.add_patterns_buffer(bytes, source, Some(&root), &mut collection, at_top);
+        if added.is_err() {
             tracing::warn!(dir = %dir.display(), "ignoring invalid .gitattributes file");
         }
     }
     let mut out = Outcome::default();
     out.initialize_with_selection(&collection, [name]);
     search.pattern_matching_relative_path(BStr::new(path), Case::Sensitive, Some(false), &mut out);
-    let Some(found) = out.iter_selected().next() else {
-        return T::default();
-    };
-    convert(found.assignment.state)
+    let found = out.iter_selected().next()?;
+    Some(convert(found.assignment.state))
 }

@@ -11,7 +11,7 @@ use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::lines;
-use super::value::DEPTH_MAX;
+use super::value::{DEPTH_MAX, changed_side, merge_keyed};
 
 /// Returns whether `text` is valid JSON without duplicate keys.
 pub(super) fn is_valid(text: &[u8]) -> bool {
@@ -24,10 +24,8 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(a).ok()?;
     let merged = merge_nodes(Some(&was), &left, &right)?;
     let (start, end) = (text.len() - text.trim_start().len(), text.trim_end().len());
-    let unit = indentation(text);
-    let mut out = String::from(text.get(..start)?);
-    write(&merged, &unit, 0, &mut out);
-    out.push_str(text.get(end..)?);
+    let body = render(&merged, &indentation(text), 0);
+    let out = [text.get(..start)?, &body, text.get(end..)?].concat();
     parse(out.as_bytes())?;
     Some(out.into_bytes())
 }
@@ -45,7 +43,7 @@ enum JsonNodeKind {
     /// Compared by source text.
     Scalar(String),
     List(Vec<JsonNode>),
-    Object(Vec<(String, JsonNode)>),
+    Object(Vec<JsonMember>),
 }
 
 /// Ignores formatting and member order.
@@ -62,9 +60,9 @@ impl PartialEq for JsonNode {
     }
 }
 
-type JsonMembers = Vec<(String, JsonNode)>;
+type JsonMember = (String, JsonNode);
 
-fn by_key(members: &JsonMembers) -> BTreeMap<&String, &JsonNode> {
+fn by_key(members: &[JsonMember]) -> BTreeMap<&String, &JsonNode> {
     members.iter().map(|(k, v)| (k, v)).collect()
 }
 
@@ -125,17 +123,13 @@ fn parse_node(raw: &str, depth: usize) -> Option<JsonNode> {
 }
 
 fn merge_nodes(was: Option<&JsonNode>, a: &JsonNode, b: &JsonNode) -> Option<JsonNode> {
-    if a == b || was == Some(b) {
-        return Some(a.clone());
+    if let Some(changed) = changed_side(was, a, b) {
+        return Some(changed.clone());
     }
-    if was == Some(a) {
-        return Some(b.clone());
-    }
-    let none = JsonMembers::new();
     let kind = match (was.map(|w| &w.kind), &a.kind, &b.kind) {
-        (None, JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => merge_objects(&none, a, b)?,
+        (None, JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => merge_objects([&[], a, b])?,
         (Some(JsonNodeKind::Object(was)), JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => {
-            merge_objects(was, a, b)?
+            merge_objects([was, a, b])?
         }
         (Some(JsonNodeKind::List(was)), JsonNodeKind::List(a), JsonNodeKind::List(b)) => {
             merge_lists(was, a, b)?
@@ -149,31 +143,13 @@ fn merge_nodes(was: Option<&JsonNode>, a: &JsonNode, b: &JsonNode) -> Option<Jso
     })
 }
 
-fn merge_objects(was: &JsonMembers, a: &JsonMembers, b: &JsonMembers) -> Option<JsonNodeKind> {
-    let (old, left, right) = (by_key(was), by_key(a), by_key(b));
-    let mut out = JsonMembers::new();
-    for (key, x) in a {
-        let before = old.get(key).copied();
-        match right.get(key) {
-            Some(y) => out.push((key.clone(), merge_nodes(before, x, y)?)),
-            None if before == Some(x) => {}
-            None => out.push((key.clone(), x.clone())),
-        }
-    }
-    // Insert a member found only in `b` after the member's predecessor in `b`.
-    let mut at = None;
-    for (key, y) in b {
-        if let Some(i) = out.iter().position(|(k, _)| k == key) {
-            at = Some(i);
-        } else if !left.contains_key(key) && old.get(key).copied() != Some(y) {
-            let i = at.map_or(0, |i| i + 1);
-            let is_new = |k: &String| !old.contains_key(k) && !right.contains_key(k);
-            let own = out.iter().skip(i).take_while(|(k, _)| is_new(k)).count();
-            out.insert(i + own, (key.clone(), y.clone()));
-            at = Some(i + own);
-        }
-    }
-    Some(JsonNodeKind::Object(out))
+fn merge_objects(objects: [&[JsonMember]; 3]) -> Option<JsonNodeKind> {
+    let members = merge_keyed(
+        objects,
+        |(key, _)| key,
+        |was, (key, a), (_, b)| Some((key.clone(), merge_nodes(was.map(|it| &it.1), a, b)?)),
+    );
+    members.map(JsonNodeKind::Object)
 }
 
 /// Merges arrays of equal length by position. Otherwise runs a line merge with a line per item.
@@ -184,95 +160,59 @@ fn merge_lists(was: &[JsonNode], a: &[JsonNode], b: &[JsonNode]) -> Option<JsonN
         return Some(JsonNodeKind::List(merged.collect::<Option<_>>()?));
     }
     let mut texts: BTreeMap<String, JsonNode> = BTreeMap::new();
-    let mut all = [was, a, b].map(|items| {
+    let [was, a, b] = [was, a, b].map(|items| {
         let mut out = String::new();
         for item in items {
-            let mut line = String::new();
-            write_canonical(item, &mut line);
+            let line = canonical(item);
             out.push_str(&line);
             out.push('\n');
             texts.entry(line).or_insert_with(|| item.clone());
         }
         out
     });
-    let [was, a, b] = &mut all;
     let merged = lines::merge(a.as_bytes(), was.as_bytes(), b.as_bytes())?;
     let merged = String::from_utf8(merged).ok()?;
     let items = merged.lines().map(|line| texts.get(line).cloned());
     Some(JsonNodeKind::List(items.collect::<Option<_>>()?))
 }
 
-/// Writes the canonical form: no whitespace, members sorted.
-fn write_canonical(node: &JsonNode, out: &mut String) {
+/// Returns the canonical form: no whitespace, members sorted.
+fn canonical(node: &JsonNode) -> String {
     match &node.kind {
-        JsonNodeKind::Scalar(text) => out.push_str(text),
-        JsonNodeKind::List(items) => {
-            out.push('[');
-            for (i, item) in items.iter().enumerate() {
-                out.push_str(if i > 0 { "," } else { "" });
-                write_canonical(item, out);
-            }
-            out.push(']');
-        }
+        JsonNodeKind::Scalar(text) => text.clone(),
+        JsonNodeKind::List(items) => format!(
+            "[{}]",
+            Vec::from_iter(items.iter().map(canonical)).join(",")
+        ),
         JsonNodeKind::Object(members) => {
-            out.push('{');
-            for (i, (key, value)) in by_key(members).into_iter().enumerate() {
-                out.push_str(if i > 0 { "," } else { "" });
-                write_key(key, out);
-                out.push(':');
-                write_canonical(value, out);
-            }
-            out.push('}');
+            let member = |(key, value): (&String, &JsonNode)| {
+                format!("{}:{}", quoted(key), canonical(value))
+            };
+            let members: Vec<String> = by_key(members).into_iter().map(member).collect();
+            format!("{{{}}}", members.join(","))
         }
     }
 }
 
-fn write_key(key: &str, out: &mut String) {
-    out.push_str(&serde_json::Value::from(key).to_string());
+fn quoted(key: &str) -> String {
+    serde_json::Value::from(key).to_string()
 }
 
-fn write(node: &JsonNode, unit: &str, depth: usize, out: &mut String) {
-    if let Some(raw) = &node.raw {
-        return out.push_str(raw);
-    }
-    let spread = !node.in_one_line;
-    let item = |first: bool, out: &mut String| {
-        if spread {
-            out.push_str(if first { "\n" } else { ",\n" });
-            out.push_str(&unit.repeat(depth + 1));
-        } else {
-            out.push_str(if first { "" } else { ", " });
-        }
+/// Returns the text of a value at `depth`, where `unit` is the indentation of one level.
+fn render(node: &JsonNode, unit: &str, depth: usize) -> String {
+    let child = |value: &JsonNode| render(value, unit, depth + 1);
+    let member = |(key, value): &JsonMember| format!("{}: {}", quoted(key), child(value));
+    let (open, parts, close): (_, Vec<String>, _) = match (&node.raw, &node.kind) {
+        (Some(text), _) | (None, JsonNodeKind::Scalar(text)) => return text.clone(),
+        (None, JsonNodeKind::List(items)) => ('[', items.iter().map(child).collect(), ']'),
+        (None, JsonNodeKind::Object(members)) => ('{', members.iter().map(member).collect(), '}'),
     };
-    let end = |is_empty: bool, out: &mut String| {
-        if spread && !is_empty {
-            out.push('\n');
-            out.push_str(&unit.repeat(depth));
-        }
-    };
-    match &node.kind {
-        JsonNodeKind::Scalar(text) => out.push_str(text),
-        JsonNodeKind::List(items) => {
-            out.push('[');
-            for (i, value) in items.iter().enumerate() {
-                item(i == 0, out);
-                write(value, unit, depth + 1, out);
-            }
-            end(items.is_empty(), out);
-            out.push(']');
-        }
-        JsonNodeKind::Object(members) => {
-            out.push('{');
-            for (i, (key, value)) in members.iter().enumerate() {
-                item(i == 0, out);
-                write_key(key, out);
-                out.push_str(": ");
-                write(value, unit, depth + 1, out);
-            }
-            end(members.is_empty(), out);
-            out.push('}');
-        }
+    if node.in_one_line || parts.is_empty() {
+        return format!("{open}{}{close}", parts.join(", "));
     }
+    let outer = unit.repeat(depth);
+    let body = parts.join(&format!(",\n{outer}{unit}"));
+    format!("{open}\n{outer}{unit}{body}\n{outer}{close}")
 }
 
 /// Returns the indentation of the first indented line.

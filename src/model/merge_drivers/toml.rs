@@ -21,21 +21,13 @@ impl KeyedFormat for TomlFormat {
         collect_spans(parsed.as_table(), &mut Vec::new(), &mut found)?;
         let starts: Vec<usize> = text.match_indices('\n').map(|(i, _)| i + 1).collect();
         let line_of = |at: usize| starts.partition_point(|s| *s <= at);
-        let mut at: Vec<(usize, usize, TomlItemSpan)> = found
-            .into_iter()
-            .map(|f| {
-                (
-                    line_of(f.span.start),
-                    line_of(f.span.end.saturating_sub(1)) + 1,
-                    f,
-                )
-            })
-            .collect();
-        at.sort_by_key(|(from, _, _)| *from);
+        found.sort_by_key(|item| line_of(item.span.start));
         let lines = SourceLines::new(text);
         let mut out: Vec<DocumentEntry> = Vec::new();
         let mut done = 0;
-        for (from, to, found) in at {
+        for found in found {
+            let from = line_of(found.span.start);
+            let to = line_of(found.span.end.saturating_sub(1)) + 1;
             if from < done {
                 return None;
             }
@@ -118,12 +110,10 @@ fn joined(path: &[String]) -> String {
 
 fn value_of(value: &::toml::Value) -> StructuredValue {
     match value {
-        ::toml::Value::Table(table) => StructuredValue::Map(
-            table
-                .iter()
-                .map(|(k, v)| (k.clone(), value_of(v)))
-                .collect(),
-        ),
+        ::toml::Value::Table(table) => {
+            let members = table.iter().map(|(k, v)| (k.clone(), value_of(v)));
+            StructuredValue::Map(members.collect())
+        }
         ::toml::Value::Array(items) => StructuredValue::List(items.iter().map(value_of).collect()),
         scalar => StructuredValue::Scalar(format!("{}:{scalar}", scalar.type_str())),
     }

@@ -1,4 +1,4 @@
-//! Parsed values of structured text, used to verify format-preserving merges.
+//! The rules of merges by key, and the parsed values that verify format-preserving merges.
 //!
 //! Maps merge by key. Scalars and lists are atomic. A change to an entry wins over a concurrent
 //! removal.
@@ -19,17 +19,66 @@ pub(super) enum StructuredValue {
     Map(BTreeMap<String, Self>),
 }
 
+/// Returns the changed side, or `None` if the sides changed differently.
+pub(super) fn changed_side<'a, T: PartialEq>(
+    base: Option<&T>,
+    a: &'a T,
+    b: &'a T,
+) -> Option<&'a T> {
+    if a == b || base == Some(b) {
+        return Some(a);
+    }
+    (base == Some(a)).then_some(b)
+}
+
+/// Merges lists of entries by key, in the order of `a`. `merge_entry` combines the entries that
+/// both sides have. Returns `None` on conflict or for duplicate keys.
+pub(super) fn merge_keyed<T: Clone + PartialEq>(
+    [base, a, b]: [&[T]; 3],
+    key: fn(&T) -> &str,
+    merge_entry: fn(Option<&T>, &T, &T) -> Option<T>,
+) -> Option<Vec<T>> {
+    let (old, left, right) = (by_key(base, key)?, by_key(a, key)?, by_key(b, key)?);
+    let mut out = Vec::new();
+    for x in a {
+        let was = old.get(key(x)).copied();
+        match right.get(key(x)) {
+            Some(y) => out.push(merge_entry(was, x, y)?),
+            // Removed in `b` and unchanged in `a`.
+            None if was == Some(x) => {}
+            None => out.push(x.clone()),
+        }
+    }
+    // Insert an entry found only in `b` after the entry's predecessor in `b`.
+    let mut at = 0;
+    for y in b {
+        if let Some(i) = out.iter().position(|e| key(e) == key(y)) {
+            at = i + 1;
+        } else if !left.contains_key(key(y)) && old.get(key(y)).copied() != Some(y) {
+            // Skip entries added by `a` at the same position.
+            let is_new = |e: &&T| !old.contains_key(key(e)) && !right.contains_key(key(e));
+            at += out[at..].iter().take_while(is_new).count();
+            out.insert(at, y.clone());
+            at += 1;
+        }
+    }
+    Some(out)
+}
+
+/// Indexes entries by key. Returns `None` for duplicate keys.
+fn by_key<T>(entries: &[T], key: fn(&T) -> &str) -> Option<BTreeMap<&str, &T>> {
+    let all: BTreeMap<&str, &T> = entries.iter().map(|e| (key(e), e)).collect();
+    (all.len() == entries.len()).then_some(all)
+}
+
 /// Performs a three-way merge. Returns `None` on conflict.
 pub(super) fn merge(
     base: Option<&StructuredValue>,
     a: &StructuredValue,
     b: &StructuredValue,
 ) -> Option<StructuredValue> {
-    if a == b || base == Some(b) {
-        return Some(a.clone());
-    }
-    if base == Some(a) {
-        return Some(b.clone());
+    if let Some(changed) = changed_side(base, a, b) {
+        return Some(changed.clone());
     }
     let (StructuredValue::Map(a), StructuredValue::Map(b)) = (a, b) else {
         return None;

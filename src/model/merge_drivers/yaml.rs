@@ -21,11 +21,7 @@ pub(super) fn is_valid(text: &[u8]) -> bool {
 impl KeyedFormat for YamlFormat {
     fn split_entries(text: &str) -> Option<KeyedDocument> {
         let lines = SourceLines::new(text);
-        let YamlNode {
-            kind: YamlNodeKind::Map(members),
-            ..
-        } = parse(text)?
-        else {
+        let YamlNodeKind::Map(members) = parse(text)?.kind else {
             return None;
         };
         let mut done = 0;
@@ -60,32 +56,21 @@ enum YamlNodeKind {
 }
 
 fn parse(text: &str) -> Option<YamlNode> {
-    let mut events: Vec<(Event<'_>, Span)> = Vec::new();
-    for event in Parser::new_from_str(text) {
-        events.push(event.ok()?);
-    }
-    let mut events = events
-        .into_iter()
+    let events: Result<Vec<_>, _> = Parser::new_from_str(text).collect();
+    let mut events = (events.ok()?.into_iter())
         .filter(|(e, _)| !matches!(e, Event::Nothing | Event::StreamStart | Event::StreamEnd));
     let (Event::DocumentStart(_), _) = events.next()? else {
         return None;
     };
-    let root = node(&mut events, 0)?;
+    let root = parse_node(events.next()?, &mut events, 0)?;
     let (Event::DocumentEnd, _) = events.next()? else {
         return None;
     };
     events.next().is_none().then_some(root)
 }
 
-fn node<'a>(
-    events: &mut impl Iterator<Item = (Event<'a>, Span)>,
-    depth: usize,
-) -> Option<YamlNode> {
-    let first = events.next()?;
-    node_from(first, events, depth)
-}
-
-fn node_from<'a>(
+/// Parses the value that starts with the given event.
+fn parse_node<'a>(
     (event, span): (Event<'a>, Span),
     events: &mut impl Iterator<Item = (Event<'a>, Span)>,
     depth: usize,
@@ -98,47 +83,29 @@ fn node_from<'a>(
         Event::Scalar(text, style, 0, None) => {
             let is_block_text = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
             // "1" is a string and 1 is a number.
-            let quoted = if style == ScalarStyle::Plain {
-                "plain"
-            } else {
-                "text"
+            let is_plain = style == ScalarStyle::Plain;
+            let quoted = if is_plain { "plain" } else { "text" };
+            let scalar = YamlNodeKind::Scalar(format!("{quoted}:{text}"));
+            (scalar, is_block_text)
+        }
+        Event::SequenceStart(0, None) | Event::MappingStart(0, None) => {
+            let mut items: Vec<YamlNode> = Vec::new();
+            let (closing, span) = loop {
+                match events.next()? {
+                    last @ (Event::SequenceEnd | Event::MappingEnd, _) => break last,
+                    first => items.push(parse_node(first, events, depth + 1)?),
+                }
             };
-            (
-                YamlNodeKind::Scalar(format!("{quoted}:{text}")),
-                is_block_text,
-            )
-        }
-        Event::SequenceStart(0, None) => {
-            let mut items = Vec::new();
-            loop {
-                match events.next()? {
-                    (Event::SequenceEnd, span) => {
-                        end = end.max(line_after(&span));
-                        break;
-                    }
-                    first => items.push(node_from(first, events, depth + 1)?),
-                }
+            end = end.max(line_after(&span));
+            let is_block_text = items.last().is_some_and(|n| n.is_block_text);
+            if matches!(closing, Event::SequenceEnd) {
+                (YamlNodeKind::List(items), is_block_text)
+            } else {
+                // The keys and the values of a mapping alternate.
+                let mut items = items.into_iter();
+                let members = std::iter::from_fn(|| items.next().zip(items.next()));
+                (YamlNodeKind::Map(members.collect()), is_block_text)
             }
-            let is_block_text = items.last().is_some_and(|n: &YamlNode| n.is_block_text);
-            (YamlNodeKind::List(items), is_block_text)
-        }
-        Event::MappingStart(0, None) => {
-            let mut members = Vec::new();
-            loop {
-                match events.next()? {
-                    (Event::MappingEnd, span) => {
-                        end = end.max(line_after(&span));
-                        break;
-                    }
-                    first => {
-                        let key = node_from(first, events, depth + 1)?;
-                        members.push((key, node(events, depth + 1)?));
-                    }
-                }
-            }
-            let last: Option<&(YamlNode, YamlNode)> = members.last();
-            let is_block_text = last.is_some_and(|(_, n)| n.is_block_text);
-            (YamlNodeKind::Map(members), is_block_text)
         }
         _ => return None,
     };
@@ -174,11 +141,9 @@ fn split_mapping(
         }
         let above = lines.between(*done, from);
         let next = members.get(i + 1).map(|(k, _)| k.start.0);
-        let inner = match &value.kind {
-            YamlNodeKind::Map(members) if value.start.0 > from => Some(members),
-            _ => None,
-        };
-        let (own, inner) = if let Some(members) = inner {
+        let (own, inner) = if let YamlNodeKind::Map(members) = &value.kind
+            && value.start.0 > from
+        {
             *done = from + 1;
             let own = lines.between(from, from + 1);
             (own, Some(split_mapping(lines, members, done)?))

@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{FileId, Oid};
+use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
 use crate::model::record::draft::{DotResolver, StateDraft};
 use crate::model::record::fill::orphan_location;
 use crate::model::record::model::{
-    DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, Record,
+    DerivedParts, FileKind, FileLocation, FileMetadata, FileVersion, NO_BLOB, Record, TypedBlob,
 };
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore};
@@ -75,6 +75,12 @@ struct FormerDots {
     marked: bool,
 }
 
+/// Returns whether a change that lists `dot` means a part of its own commit. `former` has the dots
+/// of that part before re-assertion.
+fn is_own_dot(dot: Dot, former: &[Dot]) -> bool {
+    dot == PENDING_DOT || former.contains(&dot)
+}
+
 impl ChangeApplier<'_> {
     fn apply_change(&mut self, change: &RecordChange) -> RecordResult<()> {
         match change {
@@ -84,13 +90,13 @@ impl ChangeApplier<'_> {
                 name,
                 kind,
                 blob,
-            } => self.create(*id, (*parent, name), *kind, *blob),
+            } => self.create(*id, (*parent, name), (*kind, *blob)),
             RecordChange::Write {
                 id,
                 base,
                 kind,
                 blob,
-            } => self.write(*id, base, *kind, *blob),
+            } => self.write(*id, base, (*kind, *blob)),
             RecordChange::Move {
                 id,
                 base,
@@ -126,54 +132,52 @@ impl ChangeApplier<'_> {
         stamp == self.stamp || base.contains(&stamp.dot())
     }
 
-    fn new_version(&self, kind: FileKind, blob: Oid, mut over: Vec<Dot>) -> FileVersion {
+    /// Returns the dots that the versions and the locations of a file had before re-assertion.
+    fn former_dots_of(&self, id: FileId) -> (&[Dot], &[Dot]) {
+        match self.former_dots.get(&id) {
+            Some(former) => (&former.content, &former.location),
+            None => (&[], &[]),
+        }
+    }
+
+    /// Returns the dot of the commit if a change means a part of the commit by `dot`.
+    fn resolve(&self, dot: Dot, former: &[Dot]) -> Dot {
+        let is_own = is_own_dot(dot, former);
+        if is_own { self.stamp.dot() } else { dot }
+    }
+
+    fn new_version(&self, content: TypedBlob, mut over: Vec<Dot>) -> FileVersion {
         let own = self.stamp.dot();
         over.retain(|d| *d != PENDING_DOT && *d != own);
         over.sort_unstable();
         over.dedup();
         FileVersion {
-            stamp: self.stamp,
-            kind,
-            blob,
             replaces: over,
-            copy_at: Vec::new(),
-            unlinked_from: Vec::new(),
+            ..FileVersion::new(self.stamp, content)
         }
     }
 
-    fn new_location(
-        &self,
-        (parent, name): (FileId, &EntryName),
-        prev: Option<(FileId, EntryName)>,
-    ) -> FileLocation {
+    fn new_location(&self, parent: FileId, name: &EntryName) -> FileLocation {
         FileLocation {
             stamp: self.stamp,
             parent,
             name: name.clone(),
-            prev,
+            prev: None,
         }
     }
 
-    fn create(
-        &mut self,
-        id: FileId,
-        at: (FileId, &EntryName),
-        kind: FileKind,
-        blob: Oid,
-    ) -> RecordResult<()> {
+    fn create(&mut self, id: FileId, at: (FileId, &EntryName), new: TypedBlob) -> RecordResult<()> {
         self.assert_with_ancestors(at.0)?;
         let mut record = self.draft.record_or_new(id)?;
         record.content.retain(|c| c.stamp != self.stamp);
         record.location.retain(|l| l.stamp != self.stamp);
-        record
-            .content
-            .push(self.new_version(kind, blob, Vec::new()));
-        record.location.push(self.new_location(at, None));
+        record.content.push(self.new_version(new, Vec::new()));
+        record.location.push(self.new_location(at.0, at.1));
         record.derived = DerivedParts::default();
         self.draft.set(id, Some(record))
     }
 
-    fn write(&mut self, id: FileId, base: &[Dot], kind: FileKind, blob: Oid) -> RecordResult<()> {
+    fn write(&mut self, id: FileId, base: &[Dot], new: TypedBlob) -> RecordResult<()> {
         self.revive_file(id, base)?;
         self.assert_with_ancestors(id)?;
         let mut record = self.draft.record_or_new(id)?;
@@ -183,7 +187,7 @@ impl ChangeApplier<'_> {
         // Preserve conflict-copy marks made earlier in the batch: the name is still taken.
         let marks = own.map(|c| c.copy_at.clone()).unwrap_or_default();
         record.content.retain(|c| !self.is_replaced(c.stamp, base));
-        let mut content = self.new_version(kind, blob, over);
+        let mut content = self.new_version(new, over);
         content.copy_at = marks;
         record.content.push(content);
         record.derived.content.clear();
@@ -203,7 +207,7 @@ impl ChangeApplier<'_> {
         to: (FileId, &EntryName),
         prev: Option<(FileId, EntryName)>,
     ) -> RecordResult<()> {
-        if prev.is_none() && self.draft.record_at(self.stamp, id)?.is_none() {
+        if prev.is_none() && self.draft.record_at(self.stamp.dot(), id)?.is_none() {
             self.recall_fields(id, base)?;
         }
         self.revive_file(id, base)?;
@@ -215,7 +219,8 @@ impl ChangeApplier<'_> {
         }
         self.assert_with_ancestors(to.0)?;
         record.location.retain(|l| !self.is_replaced(l.stamp, base));
-        record.location.push(self.new_location(to, prev));
+        let location = self.new_location(to.0, to.1);
+        record.location.push(FileLocation { prev, ..location });
         record.derived.location = None;
         let former = self.former_dots.entry(id).or_default();
         former.location.clear();
@@ -242,28 +247,19 @@ impl ChangeApplier<'_> {
             self.assert_fallbacks()?;
         }
         if let Some(file) = before.kind().and_then(FileKind::link_target) {
-            let places = before.visible_location().map(|l| l.stamp.dot());
+            let places = before.location_dot();
             self.unlinked.entry(file).or_default().extend(places);
         }
         let mut record = self.draft.record_or_new(id)?;
         let old = record.clone();
         // Drop parts written earlier in the batch only if the change refers to the parts.
-        let former = self.former_dots.get(&id);
-        let own = |dots: &[Dot], former_dots: Option<&Vec<Dot>>| {
-            let mut former_dots = former_dots.into_iter().flatten();
-            dots.contains(&PENDING_DOT) || former_dots.any(|d| dots.contains(d))
+        let is_named = |at: Stamp, dots: &[Dot], former: &[Dot]| {
+            dots.contains(&at.dot())
+                || (at == self.stamp && dots.iter().any(|d| is_own_dot(*d, former)))
         };
-        let own_content = own(content, former.map(|f| &f.content));
-        let own_location = own(location, former.map(|f| &f.location));
-        let named = |at: Stamp, dots: &[Dot], own: bool| {
-            dots.contains(&at.dot()) || (own && at == self.stamp)
-        };
-        record
-            .content
-            .retain(|c| !named(c.stamp, content, own_content));
-        record
-            .location
-            .retain(|l| !named(l.stamp, location, own_location));
+        let (former_content, former_location) = self.former_dots_of(id);
+        (record.content).retain(|c| !is_named(c.stamp, content, former_content));
+        (record.location).retain(|l| !is_named(l.stamp, location, former_location));
         if !record.content.is_empty() {
             // A concurrent version survives and keeps the location.
             record.location = old.location;
@@ -292,35 +288,27 @@ impl ChangeApplier<'_> {
         }
         self.assert_with_ancestors(id)?;
         let mut record = self.draft.record_or_new(id)?;
-        let own = self.stamp.dot();
-        let former = self.former_dots.get(&id);
-        let resolve = |dot: Dot, former_dots: Option<&Vec<Dot>>| {
-            let is_own = dot == PENDING_DOT || former_dots.is_some_and(|f| f.contains(&dot));
-            if is_own { own } else { dot }
-        };
-        let named = |dots: &[Dot], former_dots: Option<&Vec<Dot>>| -> BTreeSet<Dot> {
-            let both = dots.iter().flat_map(|d| [*d, resolve(*d, former_dots)]);
+        let named = |dots: &[Dot], former: &[Dot]| -> BTreeSet<Dot> {
+            let both = dots.iter().flat_map(|d| [*d, self.resolve(*d, former)]);
             both.filter(|d| *d != PENDING_DOT).collect()
         };
-        let content = named(content, former.map(|f| &f.content));
-        let location = named(location, former.map(|f| &f.location));
+        let (former_content, former_location) = self.former_dots_of(id);
+        let content = named(content, former_content);
+        let location = named(location, former_location);
         for c in &mut record.content {
             if content.contains(&c.stamp.dot()) {
                 let all = c.unlinked_from.iter().chain(&location).copied();
                 c.unlinked_from = all.collect::<BTreeSet<Dot>>().into_iter().collect();
             }
         }
-        let others = self.unlinked.get_mut(&id);
-        let other = others.as_ref().and_then(|all| {
-            let named = |d: &Dot| location.contains(d);
-            all.iter().position(named)
-        });
-        if let (Some(all), Some(at)) = (others, other) {
-            all.remove(at);
+        // The name is either a link that the batch has dropped, or the primary location.
+        let is_named = |dot: &Dot| location.contains(dot);
+        if let Some(links) = self.unlinked.get_mut(&id)
+            && let Some(at) = links.iter().position(is_named)
+        {
+            links.remove(at);
         } else {
-            record
-                .location
-                .retain(|l| !location.contains(&l.stamp.dot()));
+            record.location.retain(|l| !is_named(&l.stamp.dot()));
         }
         record.derived.location = None;
         if record.location.is_empty() && self.draft.links(id)?.is_empty() {
@@ -349,26 +337,19 @@ impl ChangeApplier<'_> {
         let Some(record) = self.draft.record(id)? else {
             return Ok(());
         };
-        if !record.is_asserted() || record.content.is_empty() || record.location.is_empty() {
+        if record.content.is_empty() || record.location.is_empty() {
             self.assert_with_ancestors(id)?;
         }
-        let own = self.stamp.dot();
-        let former = self.former_dots.get(&id);
-        let resolve = |dot: Dot, former_dots: Option<&Vec<Dot>>| {
-            let is_own = dot == PENDING_DOT || former_dots.is_some_and(|f| f.contains(&dot));
-            if is_own { own } else { dot }
-        };
-        let content = resolve(content, former.map(|f| &f.content));
+        let (former_content, former_location) = self.former_dots_of(id);
+        let content = self.resolve(content, former_content);
         let intended = location == PENDING_DOT;
-        let location = resolve(location, former.map(|f| &f.location));
-        if location == own {
+        let location = self.resolve(location, former_location);
+        if location == self.stamp.dot() {
             self.former_dots.entry(id).or_default().marked = !intended;
         }
         let mut record = self.draft.record_or_new(id)?;
         if let Some(c) = record.content.iter_mut().find(|c| c.stamp.dot() == content) {
-            c.copy_at.push(location);
-            c.copy_at.sort_unstable();
-            c.copy_at.dedup();
+            c.mark_copy_at(location);
         }
         self.draft.set(id, Some(record))
     }
@@ -381,7 +362,10 @@ impl ChangeApplier<'_> {
         };
         let before = match field {
             MetadataUpdate::SetMtime(_) => None,
-            _ => self.draft.record_at(self.stamp, id)?.map(|r| r.fields),
+            _ => self
+                .draft
+                .record_at(self.stamp.dot(), id)?
+                .map(|r| r.fields),
         };
         let before = before.or_else(|| self.recreated.get(&id).cloned());
         // A file that came by git has no mode of its own, and shows the default.
@@ -401,12 +385,7 @@ impl ChangeApplier<'_> {
     fn recall_fields(&mut self, id: FileId, base: &[Dot]) -> RecordResult<()> {
         let mut all = Vec::new();
         for dot in base.iter().filter(|dot| **dot != PENDING_DOT) {
-            let stamp = Stamp {
-                branch: dot.branch,
-                seq: dot.seq,
-                ..Stamp::default()
-            };
-            all.extend(self.draft.record_at(stamp, id)?.map(|r| r.fields));
+            all.extend(self.draft.record_at(*dot, id)?.map(|r| r.fields));
         }
         let latest = all.into_iter().max_by_key(FileMetadata::last_change);
         self.recreated.extend(latest.map(|fields| (id, fields)));
@@ -435,9 +414,7 @@ impl ChangeApplier<'_> {
             {
                 let former = self.former_dots.entry(id).or_default();
                 former.location.push(l.stamp.dot());
-                record
-                    .location
-                    .push(self.new_location((l.parent, &l.name), None));
+                record.location.push(self.new_location(l.parent, &l.name));
             }
             let own = self.stamp.dot();
             let mut derived_versions = std::mem::take(&mut record.derived.content);
@@ -459,7 +436,9 @@ impl ChangeApplier<'_> {
                     FileKind::Dir => Vec::new(),
                     _ => vec![c.stamp.dot()],
                 };
-                record.content.push(self.new_version(c.kind, c.blob, over));
+                record
+                    .content
+                    .push(self.new_version((c.kind, c.blob), over));
             }
             let is_placed = asserts && record.kind() == Some(FileKind::Dir);
             self.draft.set(id, Some(record))?;
@@ -482,7 +461,7 @@ impl ChangeApplier<'_> {
                 let former = self.former_dots.entry(id).or_default();
                 let replaced = record.location.iter().map(|l| l.stamp.dot());
                 former.location.extend(replaced);
-                record.location = vec![self.new_location((l.parent, &l.name), None)];
+                record.location = vec![self.new_location(l.parent, &l.name)];
                 self.draft.set(id, Some(record))?;
             }
         }
@@ -502,19 +481,14 @@ impl ChangeApplier<'_> {
         }
         let mut record = record.unwrap_or_else(|| Record::new(id));
         for dot in base {
-            let stamp = Stamp {
-                branch: dot.branch,
-                seq: dot.seq,
-                ..Stamp::default()
-            };
-            let Some(then) = self.draft.record_at(stamp, id)? else {
+            let Some(then) = self.draft.record_at(*dot, id)? else {
                 continue;
             };
             if let (Some(l), Some(c)) = (then.visible_location(), then.visible_versions().first()) {
-                self.revive_directory(l.parent, stamp)?;
+                self.revive_directory(l.parent, *dot)?;
                 let over = vec![c.stamp.dot()];
-                record.content = vec![self.new_version(c.kind, c.blob, over)];
-                record.location = vec![self.new_location((l.parent, &l.name), None)];
+                record.content = vec![self.new_version((c.kind, c.blob), over)];
+                record.location = vec![self.new_location(l.parent, &l.name)];
                 let former = self.former_dots.entry(id).or_default();
                 former.content.push(c.stamp.dot());
                 former.location.push(l.stamp.dot());
@@ -527,22 +501,20 @@ impl ChangeApplier<'_> {
         self.draft.set(id, Some(record))
     }
 
-    fn revive_directory(&mut self, id: FileId, then: Stamp) -> RecordResult<()> {
+    fn revive_directory(&mut self, id: FileId, then: Dot) -> RecordResult<()> {
         let mut next = id;
         while next != FileId::ROOT {
-            let now = self.draft.record(next)?;
-            if now.is_some_and(|r| r.name_entry().is_some()) {
+            if self.draft.name_entry(next)?.is_some() {
                 return Ok(());
             }
             let mut record = Record::new(next);
             let was = self.draft.record_at(then, next)?;
             let location = match was.as_ref().and_then(Record::visible_location) {
-                Some(l) => self.new_location((l.parent, &l.name), None),
+                Some(l) => self.new_location(l.parent, &l.name),
                 None => orphan_location(next, self.stamp, None),
             };
             let parent = location.parent;
-            let null = Oid::null(gix::hash::Kind::Sha1);
-            record.content = vec![self.new_version(FileKind::Dir, null, Vec::new())];
+            record.content = vec![FileVersion::new(self.stamp, (FileKind::Dir, NO_BLOB))];
             record.location = vec![location];
             self.draft.set(next, Some(record))?;
             next = parent;
@@ -556,8 +528,7 @@ impl ChangeApplier<'_> {
         while again {
             again = false;
             for (id, before) in std::mem::take(&mut self.dropped) {
-                let gone = self.draft.record(id)?.is_none();
-                if !gone {
+                if self.draft.record(id)?.is_some() {
                     continue;
                 }
                 if self.draft.children(id)?.is_empty() {

@@ -15,6 +15,7 @@ use crate::model::merge_drivers::attributes::FILE_NAME;
 use crate::model::merge_drivers::{BYTES_MAX, MergeDriver};
 use crate::model::record::RecordResult;
 use crate::model::record::draft::StateDraft;
+use crate::model::record::git_tree;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::state::NameEntry;
 use crate::storage::git::objects::ObjectKind;
@@ -36,7 +37,7 @@ impl StateDraft<'_> {
         let mut names = vec![place.name];
         let mut at = place.parent;
         while at != FileId::ROOT {
-            let above = self.record(at)?.and_then(|r| r.name_entry());
+            let above = self.name_entry(at)?;
             let Some(above) = above.filter(|_| names.len() < DEPTH_MAX) else {
                 return Ok(MergeDriver::default());
             };
@@ -51,10 +52,7 @@ impl StateDraft<'_> {
             if let Some(bytes) = self.attributes_in(&dirs)? {
                 files.push((path.clone(), bytes.to_vec()));
             }
-            if !path.is_empty() {
-                path.push(b'/');
-            }
-            path.extend(name.as_bytes());
+            path = git_tree::join_path(&path, name.as_bytes());
             dirs = self.dirs_at(&dirs, name)?;
         }
         Ok(attributes::driver(&files, &path))
@@ -107,12 +105,10 @@ type VersionRank = (Stamp, Stamp, FileId, FileKind, crate::base::id::Oid);
 /// Returns the file's highest-ranked version not marked as a conflict copy.
 fn latest(record: &Record) -> Option<VersionRank> {
     let place = record.visible_location()?;
-    let text = record.derived.text.as_ref();
     let free = record.visible_versions().iter();
     let free = free.filter(|c| !c.copy_at.contains(&place.stamp.dot()));
     free.map(|c| {
-        let merged = text.filter(|t| t.versions.contains(&c.stamp.dot()));
-        let blob = merged.map_or(c.blob, |t| t.blob);
+        let blob = record.merged_blob(c).unwrap_or(c.blob);
         (c.stamp.max(place.stamp), c.stamp, record.id, c.kind, blob)
     })
     .max()

@@ -13,6 +13,7 @@ use crate::model::record::trie::TrieNode;
 const BYTES_MAX: usize = 32 << 20;
 
 /// Thread-safe cache for the nodes of the record trie and the name trie.
+#[derive(Debug)]
 pub struct TrieCache {
     pub(crate) ids: Mutex<BytesLru<Oid, TrieNode<Record>>>,
     pub(crate) names: Mutex<BytesLru<Oid, TrieNode<NameEntry>>>,
@@ -32,11 +33,5 @@ impl TrieCache {
 impl Default for TrieCache {
     fn default() -> Self {
         Self::new(BYTES_MAX)
-    }
-}
-
-impl std::fmt::Debug for TrieCache {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TrieCache").finish_non_exhaustive()
     }
 }

@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::model::record::model::{FileKind, XattrName, maybe_oid_bytes, oid_bytes};
+use crate::model::record::model::{
+    FileKind, Record, TypedBlob, XattrName, maybe_oid_bytes, oid_bytes,
+};
 
 pub use crate::model::record::applier::apply;
 
@@ -147,21 +149,46 @@ impl MetadataUpdate {
         old: &BTreeMap<XattrName, Vec<u8>>,
         new: &BTreeMap<XattrName, Vec<u8>>,
     ) -> Vec<Self> {
-        let gone = old.keys().filter(|n| !new.contains_key(*n));
-        let gone = gone.map(|name| Self::SetXattr {
+        let gone = old.keys().filter(|name| !new.contains_key(*name));
+        let set = new.keys().filter(|name| old.get(*name) != new.get(*name));
+        let update = |name: &XattrName| Self::SetXattr {
             name: name.clone(),
-            value: None,
-        });
-        let set = new.iter().filter(|(n, v)| old.get(*n) != Some(v));
-        let set = set.map(|(name, value)| Self::SetXattr {
-            name: name.clone(),
-            value: Some(value.clone()),
-        });
-        gone.chain(set).collect()
+            value: new.get(name).cloned(),
+        };
+        gone.chain(set).map(update).collect()
     }
 }
 
 impl RecordChange {
+    /// Returns the change that replaces the versions `base` of a file with new content.
+    pub(crate) fn write(id: FileId, base: Vec<Dot>, (kind, blob): TypedBlob) -> Self {
+        Self::Write {
+            id,
+            base,
+            kind,
+            blob,
+        }
+    }
+
+    /// Returns the change that removes some versions of a file, and none of its locations.
+    pub(crate) fn drop_versions(id: FileId, content: Vec<Dot>) -> Self {
+        Self::Drop {
+            id,
+            content,
+            location: Vec::new(),
+        }
+    }
+
+    /// Returns the change that removes every version and location of a record.
+    pub(crate) fn drop_all(record: &Record) -> Self {
+        let (content, location) = record.all_dots();
+        Self::Drop {
+            id: record.id,
+            content,
+            location,
+        }
+    }
+
     /// Returns the affected file, or `None` for a ref change.
     #[must_use]
     pub fn id(&self) -> Option<FileId> {

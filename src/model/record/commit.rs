@@ -19,7 +19,7 @@ use crate::model::record::git_tree;
 use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
 use crate::model::record::model::{maybe_oid_bytes, oid_bytes};
 use crate::model::record::state::RecordState;
-use crate::model::record::{RecordError, RecordResult, trie};
+use crate::model::record::{RecordError, RecordResult};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 const VERSION: u8 = crate::base::format::RECORDS;
@@ -172,38 +172,31 @@ pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid>
         });
     }
     head.frontier = u32::try_from(frontier.len()).unwrap_or(u32::MAX);
-    let seconds = seconds(&head);
+    let seconds = seconds(head.stamp);
     if count + tips.len() > limit::PARENTS_MAX {
         tips = vec![keep_chain(objs, &tips, seconds)?];
     }
     let mut blob = vec![VERSION];
     blob.extend(postcard::to_stdvec(&head).map_err(RecordError::Encode)?);
-    let entry = |name: &str, mode, id| TreeEntry {
-        mode,
-        name: name.into(),
-        id,
-    };
     let mode = |id: &Oid| -> RecordResult<u32> {
         let is_tree = objs.find(id)?.is_some_and(|o| o.kind == ObjectKind::Tree);
         Ok(if is_tree { TREE } else { FILE })
     };
-    let tree = git_tree::put(
-        objs,
-        vec![
-            entry("head", FILE, objs.put(ObjectKind::Blob, blob)?),
-            entry("ids", mode(&state.ids)?, state.ids),
-            entry("names", mode(&state.names)?, state.names),
-            entry("refs", FILE, state.refs),
-        ],
-    )?;
+    let entries = vec![
+        TreeEntry::new(FILE, "head", objs.put(ObjectKind::Blob, blob)?),
+        TreeEntry::new(mode(&state.ids)?, "ids", state.ids),
+        TreeEntry::new(mode(&state.names)?, "names", state.names),
+        TreeEntry::new(FILE, "refs", state.refs),
+    ];
+    let tree = git_tree::put(objs, entries)?;
     let mut parents = frontier;
     parents.extend(head.content);
     parents.extend(tips);
     GitCommit::by_cellfs(tree, parents, seconds, MESSAGE).put(objs)
 }
 
-fn seconds(head: &RecordHeader) -> i64 {
-    i64::try_from(head.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX)
+fn seconds(stamp: Stamp) -> i64 {
+    i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX)
 }
 
 /// Writes a chain of keep-commits, making any number of tips reachable from a single commit.
@@ -229,8 +222,7 @@ pub fn keep_alive(
     head: Stamp,
 ) -> RecordResult<Oid> {
     let tree = keep_tree(objs, blobs, trees)?;
-    let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    GitCommit::by_cellfs(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+    GitCommit::by_cellfs(tree, Vec::new(), seconds(head), KEEP_MESSAGE).put(objs)
 }
 
 /// Writes a keep-commit for [`NewRecordCommit::tips`] that states the author's clock, which a
@@ -240,8 +232,7 @@ pub fn keep_alive(
 /// Fails if the store cannot be written.
 pub fn put_author_time(objs: &dyn ObjectStore, stamp: Stamp, time_ms: u64) -> RecordResult<Oid> {
     let tree = git_tree::put(objs, Vec::new())?;
-    let seconds = i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    let mut commit = GitCommit::by_cellfs(tree, Vec::new(), seconds, KEEP_MESSAGE);
+    let mut commit = GitCommit::by_cellfs(tree, Vec::new(), seconds(stamp), KEEP_MESSAGE);
     commit.extra = vec![(TIME_HEADER.into(), time_ms.to_string().into())];
     commit.put(objs)
 }
@@ -275,13 +266,7 @@ pub fn keep_tree(
     blobs: BTreeSet<Oid>,
     trees: BTreeSet<Oid>,
 ) -> RecordResult<Oid> {
-    let entry = |mode| {
-        move |id: Oid| TreeEntry {
-            mode,
-            name: id.to_string().into(),
-            id,
-        }
-    };
+    let entry = |mode| move |id: Oid| TreeEntry::new(mode, id.to_string(), id);
     let blobs = blobs.into_iter().map(entry(FILE));
     let all = blobs.chain(trees.into_iter().map(entry(TREE)));
     git_tree::put(objs, all.collect())
@@ -359,22 +344,17 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
             .strip_prefix(&[content])
             .ok_or_else(|| bad("its content commit is not among its parents"))?,
     };
-    let expected =
-        GitCommit::by_cellfs(commit.tree, commit.parents.clone(), seconds(&head), MESSAGE);
+    let parents = commit.parents.clone();
+    let expected = GitCommit::by_cellfs(commit.tree, parents, seconds(head.stamp), MESSAGE);
     if commit != expected || commit.parents.len() > limit::PARENTS_MAX {
         return Err(bad("its headers are not those of a record commit"));
     }
-    let shown = |ids: &[Oid]| {
-        ids.iter()
-            .filter(|it| !objs.hides_parent(id, it))
-            .copied()
-            .collect()
-    };
+    let is_shown = |parent: &Oid| !objs.hides_parent(id, parent);
     Ok(RecordCommit {
         id: *id,
         state,
-        frontier: shown(frontier),
-        tips: shown(tips),
+        frontier: frontier.iter().copied().filter(is_shown).collect(),
+        tips: tips.iter().copied().filter(is_shown).collect(),
         head,
     })
 }
@@ -390,20 +370,6 @@ fn check_head(head: &RecordHeader) -> Result<(), &'static str> {
         return Err("the version vector omits the commit");
     }
     Ok(())
-}
-
-/// Validates a state by reading every trie node and the refs.
-///
-/// # Errors
-/// Reports the first missing or malformed object.
-pub fn check_state(
-    src: crate::model::record::RecordStore<'_>,
-    state: &RecordState,
-) -> RecordResult<()> {
-    let all = trie::key::TrieKey::of_id(crate::base::id::FileId::ROOT);
-    trie::visit::<crate::model::record::model::Record>(src, state.ids, &all, 0, &mut |_| {})?;
-    trie::visit::<crate::model::record::state::NameEntry>(src, state.names, &all, 0, &mut |_| {})?;
-    state.refs(src).map(drop)
 }
 
 #[cfg(test)]

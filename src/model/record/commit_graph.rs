@@ -59,10 +59,8 @@ impl CommitGraph<'_> {
     /// # Errors
     /// If the store fails.
     pub fn is_commit(self, id: Oid) -> RecordResult<bool> {
-        Ok(self
-            .objs
-            .find(&id)?
-            .is_some_and(|o| o.kind == ObjectKind::Commit))
+        let object = self.objs.find(&id)?;
+        Ok(object.is_some_and(|o| o.kind == ObjectKind::Commit))
     }
 
     /// Returns the node of a commit.
@@ -88,10 +86,7 @@ impl CommitGraph<'_> {
                     let node = GraphNode {
                         generation: 0,
                         parents: commit.parents.as_slice().into(),
-                        by_cellfs: commit
-                            .extra
-                            .iter()
-                            .any(|(key, _)| key.starts_with(b"cellfs-")),
+                        by_cellfs: commit.extra.iter().any(|it| it.0.starts_with(b"cellfs-")),
                     };
                     stack.push((at, Some(node)));
                     stack.extend(commit.parents.iter().map(|p| (*p, None)));

@@ -66,6 +66,12 @@ pub fn may_be_truncated(name: &EntryName) -> bool {
     name.as_bytes().len() + 4 > NAME_BYTES_MAX
 }
 
+/// Returns whether a change at `name` can rename the conflict copies of other names in the
+/// directory, because a copy could have the name or the same truncated stem.
+pub(crate) fn affects_siblings(name: &EntryName) -> bool {
+    parse(name).is_some() || may_be_truncated(name)
+}
+
 /// Returns the name in the root directory for a file with an unknown or unusable location.
 #[must_use]
 pub fn orphan_name(id: FileId, was: Option<&EntryName>) -> EntryName {

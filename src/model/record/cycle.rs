@@ -21,7 +21,7 @@ impl StateDraft<'_> {
                 return Ok(());
             }
             for cycle in cycles {
-                if let Some(id) = self.latest_moved(&cycle)? {
+                if let Some((_, id)) = self.latest_placed(&cycle)? {
                     self.fall_back(id)?;
                 }
             }
@@ -58,22 +58,12 @@ impl StateDraft<'_> {
             }
             index.insert(at, path.len());
             path.push(at);
-            match self.record(at)?.and_then(|r| r.name_entry()) {
+            match self.name_entry(at)? {
                 Some(place) => at = place.parent,
                 None => break,
             }
         }
         Ok((path, None))
-    }
-
-    fn latest_moved(&self, cycle: &[FileId]) -> RecordResult<Option<FileId>> {
-        let mut best = None;
-        for id in cycle {
-            let record = self.record(*id)?;
-            let shown = record.as_ref().and_then(Record::visible_location);
-            best = best.max(shown.map(|l| (l.stamp, *id)));
-        }
-        Ok(best.map(|(_, id)| id))
     }
 
     fn fall_back(&mut self, id: FileId) -> RecordResult<()> {

@@ -14,13 +14,15 @@ use std::sync::Arc;
 
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::base::stamp::{Dot, Stamp};
+use crate::base::stamp::Dot;
 use crate::model::record::attributes::is_attributes_file;
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::Record;
 use crate::model::record::refs;
 use crate::model::record::refs::VolumeRefs;
 use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
+use crate::model::record::state::{
+    DISPLACED, MULTI_VERSION, NameEntry, RecordState, list_entry, read_list,
+};
 use crate::model::record::trie;
 use crate::model::record::trie::TrieEdit;
 use crate::model::record::{RecordResult, RecordStore, commit};
@@ -43,18 +45,8 @@ pub trait DotResolver {
     }
 }
 
-/// Resolves no dots. Sufficient for the first state of a volume.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct EmptyDotResolver;
-
-impl DotResolver for EmptyDotResolver {
-    fn record_commit(&self, _: Dot) -> RecordResult<Option<Oid>> {
-        Ok(None)
-    }
-}
-
 /// A state under modification. See the module documentation.
-pub struct StateDraft<'a> {
+pub(crate) struct StateDraft<'a> {
     pub(crate) src: RecordStore<'a>,
     pub(crate) dots: &'a dyn DotResolver,
     /// Further states whose merged texts stay valid if the history lacks the merge base.
@@ -63,8 +55,8 @@ pub struct StateDraft<'a> {
     /// The dot of the commit under construction. Resolves to the base state.
     own: Option<Dot>,
     records: BTreeMap<FileId, Option<Record>>,
-    added: BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>,
-    removed: BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>,
+    added: NameEntriesByParent,
+    removed: NameEntriesByParent,
     displaced_before: BTreeSet<FileId>,
     pub(crate) displaced: BTreeSet<FileId>,
     /// Directories with a changed location. Every new cycle contains such a directory.
@@ -79,21 +71,12 @@ pub struct StateDraft<'a> {
     refs: Option<VolumeRefs>,
 }
 
-impl std::fmt::Debug for StateDraft<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StateDraft")
-            .field("base", &self.base)
-            .field("records", &self.records)
-            .finish_non_exhaustive()
-    }
-}
-
 impl<'a> StateDraft<'a> {
     /// Starts a draft from `base`. `own` is the commit under construction, if any.
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn new(
+    pub(crate) fn new(
         src: RecordStore<'a>,
         dots: &'a dyn DotResolver,
         base: RecordState,
@@ -124,7 +107,7 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn record(&self, id: FileId) -> RecordResult<Option<Record>> {
+    pub(crate) fn record(&self, id: FileId) -> RecordResult<Option<Record>> {
         match self.records.get(&id) {
             Some(r) => Ok(r.clone()),
             None => self.base.record(self.src, id),
@@ -135,18 +118,13 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn record_or_new(&self, id: FileId) -> RecordResult<Record> {
+    pub(crate) fn record_or_new(&self, id: FileId) -> RecordResult<Record> {
         Ok(self.record(id)?.unwrap_or_else(|| Record::new(id)))
     }
 
-    /// Returns the ids of the modified records.
-    pub(crate) fn changed_ids(&self) -> Vec<FileId> {
-        self.records.keys().copied().collect()
-    }
-
-    /// Returns the file's name entry in the base state.
-    pub(crate) fn base_name_entry(&self, id: FileId) -> RecordResult<Option<NameEntry>> {
-        Ok(self.base.record(self.src, id)?.and_then(|r| r.name_entry()))
+    /// Returns the current primary name of a file.
+    pub(crate) fn name_entry(&self, id: FileId) -> RecordResult<Option<NameEntry>> {
+        Ok(self.record(id)?.and_then(|r| r.name_entry()))
     }
 
     /// Replaces the record of a file, sorting the versions and locations and updating the name
@@ -154,7 +132,7 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn set(&mut self, id: FileId, record: Option<Record>) -> RecordResult<()> {
+    pub(crate) fn set(&mut self, id: FileId, record: Option<Record>) -> RecordResult<()> {
         let old = self.record(id)?;
         let record = record.map(|mut r| {
             r.content.sort_by_key(|c| Reverse(c.stamp));
@@ -163,50 +141,36 @@ impl<'a> StateDraft<'a> {
             r.location.dedup_by(|a, b| a.stamp == b.stamp);
             r
         });
-        let (from, to) = (
-            old.as_ref().and_then(Record::name_entry),
-            record.as_ref().and_then(Record::name_entry),
-        );
-        if from != to {
-            if let Some(p) = from {
-                toggle(&mut self.removed, &mut self.added, p);
-            }
-            if let Some(p) = to {
-                if record.as_ref().and_then(Record::kind) == Some(FileKind::Dir) {
-                    self.moved.insert(id);
-                }
-                toggle(&mut self.added, &mut self.removed, p);
-            }
+        let both = [old.as_ref(), record.as_ref()];
+        let names = both.map(|r| r?.name_entry());
+        if names[0] != names[1] && names[1].is_some() && both[1].is_some_and(Record::is_dir) {
+            self.moved.insert(id);
         }
+        self.replace_entry(names);
         // Keep the hard link lists and the list of multi-version files in step with the record.
-        let other_name = |r: &Option<Record>| r.as_ref().and_then(Record::link_entry);
-        let (was_of, is_of) = (other_name(&old), other_name(&record));
-        if was_of != is_of {
-            if let Some(p) = was_of {
-                self.relinked.insert(p.parent);
-                toggle(&mut self.removed, &mut self.added, p);
-            }
-            if let Some(p) = is_of {
-                self.relinked.insert(p.parent);
-                toggle(&mut self.added, &mut self.removed, p);
-            }
+        let links = both.map(|r| r?.link_entry());
+        if links[0] != links[1] {
+            let lists = links.iter().flatten().map(|entry| entry.parent);
+            self.relinked.extend(lists);
         }
-        let contested = |r: &Option<Record>| r.as_ref().is_some_and(Record::has_multiple_versions);
-        match (contested(&old), contested(&record)) {
-            (false, true) => toggle(
-                &mut self.added,
-                &mut self.removed,
-                list_entry(MULTI_VERSION, id),
-            ),
-            (true, false) => toggle(
-                &mut self.removed,
-                &mut self.added,
-                list_entry(MULTI_VERSION, id),
-            ),
-            _ => {}
-        }
+        self.replace_entry(links);
+        let contested = both.map(|r| r.filter(|r| r.has_multiple_versions()));
+        self.replace_entry(contested.map(|r| r.map(|_| list_entry(MULTI_VERSION, id))));
         self.records.insert(id, record);
         Ok(())
+    }
+
+    /// Replaces an entry of the name index.
+    fn replace_entry(&mut self, [old, new]: [Option<NameEntry>; 2]) {
+        if old == new {
+            return;
+        }
+        if let Some(old) = old {
+            toggle(&mut self.removed, &mut self.added, old);
+        }
+        if let Some(new) = new {
+            toggle(&mut self.added, &mut self.removed, new);
+        }
     }
 
     /// Returns the files currently at `name` in `dir`.
@@ -224,22 +188,16 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn children(&self, dir: FileId) -> RecordResult<Vec<FileId>> {
+    pub(crate) fn children(&self, dir: FileId) -> RecordResult<Vec<FileId>> {
         let gone = self.removed.get(&dir);
-        let mut out: Vec<FileId> = self
-            .base
-            .children(self.src, dir)?
-            .into_iter()
-            .filter(|p| !gone.is_some_and(|g| g.contains(p)))
-            .map(|(_, id)| id)
-            .collect();
-        out.extend(self.added.get(&dir).into_iter().flatten().map(|(_, id)| id));
-        Ok(out)
+        let mut all = self.base.children(self.src, dir)?;
+        all.retain(|child| !gone.is_some_and(|g| g.contains(child)));
+        let added = self.added.get(&dir).into_iter().flatten();
+        Ok(all.iter().chain(added).map(|(_, id)| *id).collect())
     }
 
-    /// Returns the state at commit `stamp`, if known locally.
-    pub(crate) fn state_at(&mut self, stamp: Stamp) -> RecordResult<Option<RecordState>> {
-        let dot = stamp.dot();
+    /// Returns the state at commit `dot`, if known locally.
+    pub(crate) fn state_at(&mut self, dot: Dot) -> RecordResult<Option<RecordState>> {
         if self.own == Some(dot) {
             return Ok(Some(self.base));
         }
@@ -254,9 +212,9 @@ impl<'a> StateDraft<'a> {
         Ok(state)
     }
 
-    /// Returns the record of a file at commit `stamp`.
-    pub(crate) fn record_at(&mut self, stamp: Stamp, id: FileId) -> RecordResult<Option<Record>> {
-        match self.state_at(stamp)? {
+    /// Returns the record of a file at commit `dot`.
+    pub(crate) fn record_at(&mut self, dot: Dot, id: FileId) -> RecordResult<Option<Record>> {
+        match self.state_at(dot)? {
             Some(state) => state.record(self.src, id),
             None => Ok(None),
         }
@@ -266,7 +224,7 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn refs_mut(&mut self) -> RecordResult<&mut VolumeRefs> {
+    pub(crate) fn refs_mut(&mut self) -> RecordResult<&mut VolumeRefs> {
         let refs = match self.refs.take() {
             Some(refs) => refs,
             None => self.base.refs(self.src)?,
@@ -278,11 +236,9 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if a state cannot be read.
-    pub fn derive_parts(&mut self) -> RecordResult<()> {
-        let mut ids = self.changed_ids();
-        ids.extend(std::mem::take(&mut self.displaced));
-        ids.sort_unstable();
-        ids.dedup();
+    pub(crate) fn derive_parts(&mut self) -> RecordResult<()> {
+        let mut ids = std::mem::take(&mut self.displaced);
+        ids.extend(self.records.keys());
         // Process hard links first: a target file gets a derived location only if no link remains.
         let mut rest = BTreeSet::new();
         for id in ids {
@@ -291,11 +247,9 @@ impl<'a> StateDraft<'a> {
             if now.is_some_and(|r| r.content.is_empty() && r.is_asserted()) {
                 self.derive_missing_parts(id)?;
             }
-            let target = self.record(id)?.and_then(|r| r.kind()?.link_target());
-            let was = self
-                .base
-                .record(self.src, id)?
-                .and_then(|r| r.kind()?.link_target());
+            let link_target = |r: Record| r.kind()?.link_target();
+            let target = self.record(id)?.and_then(link_target);
+            let was = self.base.record(self.src, id)?.and_then(link_target);
             if target.is_some() || was.is_some() {
                 self.derive_missing_parts(id)?;
                 rest.extend(target.into_iter().chain(was));
@@ -307,7 +261,7 @@ impl<'a> StateDraft<'a> {
         let mut maybe_unasserted: BTreeSet<FileId> = BTreeSet::new();
         for id in &ids {
             self.derive_missing_parts(*id)?;
-            maybe_unasserted.extend(self.base_name_entry(*id)?.map(|p| p.parent));
+            maybe_unasserted.extend(self.base.name_entry(self.src, *id)?.map(|p| p.parent));
             let now = self.record(*id)?;
             if !now.as_ref().is_some_and(Record::is_asserted) {
                 maybe_unasserted.insert(*id);
@@ -325,18 +279,14 @@ impl<'a> StateDraft<'a> {
         let mut paths_changed = !self.moved.is_empty();
         let mut todo: BTreeSet<FileId> = BTreeSet::new();
         for id in ids {
-            let now = self.record(id)?.and_then(|r| r.name_entry());
-            let is_attributes = now.as_ref().is_some_and(is_attributes_file);
+            let is_attributes = self.name_entry(id)?.is_some_and(|p| is_attributes_file(&p));
             if is_attributes {
                 self.merge_text(id)?;
             } else {
                 todo.insert(id);
             }
-            paths_changed |= is_attributes
-                || self
-                    .base_name_entry(id)?
-                    .as_ref()
-                    .is_some_and(is_attributes_file);
+            let before = self.base.name_entry(self.src, id)?;
+            paths_changed |= is_attributes || before.is_some_and(|p| is_attributes_file(&p));
         }
         if paths_changed {
             todo.extend(self.children(MULTI_VERSION)?);
@@ -351,35 +301,19 @@ impl<'a> StateDraft<'a> {
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.
-    pub fn finish(self) -> RecordResult<RecordState> {
+    pub(crate) fn finish(self) -> RecordResult<RecordState> {
         let src = self.src;
         let records = self.records.into_iter().map(|(id, r)| match r {
             Some(r) if r.is_asserted() || r.is_visible() || id == FileId::ROOT => TrieEdit::Put(r),
             _ => TrieEdit::Remove(id),
         });
         let ids = trie::edit(src, self.base.ids, records)?;
-        let mut places: Vec<TrieEdit<NameEntry>> = Vec::new();
-        let placed = |parent, (name, id)| NameEntry { parent, name, id };
-        for (parent, gone) in self.removed {
-            places.extend(
-                gone.into_iter()
-                    .map(|p| TrieEdit::Remove(placed(parent, p))),
-            );
-        }
-        for (parent, new) in self.added {
-            places.extend(new.into_iter().map(|p| TrieEdit::Put(placed(parent, p))));
-        }
         let (before, now) = (&self.displaced_before, &self.displaced);
-        places.extend(
-            before
-                .difference(now)
-                .map(|id| TrieEdit::Remove(list_entry(DISPLACED, *id))),
-        );
-        places.extend(
-            now.difference(before)
-                .map(|id| TrieEdit::Put(list_entry(DISPLACED, *id))),
-        );
-        let names = trie::edit(src, self.base.names, places)?;
+        let displaced = |id: &FileId| list_entry(DISPLACED, *id);
+        let gone = flatten(self.removed).chain(before.difference(now).map(displaced));
+        let new = flatten(self.added).chain(now.difference(before).map(displaced));
+        let edits = gone.map(TrieEdit::Remove).chain(new.map(TrieEdit::Put));
+        let names = trie::edit::<NameEntry>(src, self.base.names, edits)?;
         let refs = match &self.refs {
             Some(r) => refs::put(src.objs, r)?,
             None => self.base.refs,
@@ -388,17 +322,14 @@ impl<'a> StateDraft<'a> {
     }
 }
 
-/// Returns the entry for file `id` in the pseudo-directory `list`.
-pub(crate) fn list_entry(list: FileId, id: FileId) -> NameEntry {
-    let name = EntryName::new(format!("{:032x}", id.as_u128()));
-    NameEntry {
-        parent: list,
-        name: name.unwrap_or_else(|_| unreachable!("digits are a name")),
-        id,
-    }
-}
-
 type NameEntriesByParent = BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>;
+
+fn flatten(entries: NameEntriesByParent) -> impl Iterator<Item = NameEntry> {
+    entries.into_iter().flat_map(|(parent, children)| {
+        let entry = move |(name, id)| NameEntry { parent, name, id };
+        children.into_iter().map(entry)
+    })
+}
 
 /// Cancels the entry in `opposite` if present, otherwise adds the entry to `note`.
 fn toggle(note: &mut NameEntriesByParent, opposite: &mut NameEntriesByParent, place: NameEntry) {

@@ -6,13 +6,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{FileId, Oid};
+use crate::base::id::FileId;
 use crate::base::stamp::Stamp;
+use crate::model::record::RecordResult;
 use crate::model::record::conflict;
 use crate::model::record::draft::StateDraft;
-use crate::model::record::model::{DerivedParts, FileKind, FileLocation, FileVersion, Record};
+use crate::model::record::model::{
+    DerivedParts, FileKind, FileLocation, FileVersion, NO_BLOB, Record,
+};
 use crate::model::record::state::{link_list, read_list};
-use crate::model::record::{RecordResult, model};
 
 /// Iteration limit. A directory may need a second visit when a child moves.
 const ROUNDS_MAX: usize = 1 << 20;
@@ -57,9 +59,7 @@ impl StateDraft<'_> {
                     });
                     let mut version = version.clone();
                     if stays_copy {
-                        version.copy_at.push(place.stamp.dot());
-                        version.copy_at.sort_unstable();
-                        version.copy_at.dedup();
+                        version.mark_copy_at(place.stamp.dot());
                     }
                     left.push(version);
                 }
@@ -80,7 +80,7 @@ impl StateDraft<'_> {
         version: &FileVersion,
         file: FileId,
     ) -> RecordResult<FormerLocation> {
-        let Some(state) = self.state_at(version.stamp)? else {
+        let Some(state) = self.state_at(version.stamp.dot())? else {
             return Ok(FormerLocation::Unknown);
         };
         let Some(then) = state.record(self.src, file)? else {
@@ -114,7 +114,7 @@ impl StateDraft<'_> {
         let Some(first) = record.location.first() else {
             return Ok(Vec::new());
         };
-        let then = self.record_at(first.stamp, record.id)?;
+        let then = self.record_at(first.stamp.dot(), record.id)?;
         let version = then.as_ref().and_then(|r| r.visible_versions().first());
         Ok(version.map(without_marks).into_iter().collect())
     }
@@ -144,13 +144,13 @@ impl StateDraft<'_> {
         Ok(())
     }
 
-    /// Returns the latest location stamp among `ids`.
-    fn latest_location_stamp(&self, ids: &[FileId]) -> RecordResult<Option<Stamp>> {
-        let mut latest: Option<Stamp> = None;
+    /// Returns the file among `ids` that was placed last, with the stamp of its location.
+    pub(crate) fn latest_placed(&self, ids: &[FileId]) -> RecordResult<Option<(Stamp, FileId)>> {
+        let mut latest = None;
         for id in ids {
             let record = self.record(*id)?;
             let shown = record.as_ref().and_then(Record::visible_location);
-            latest = latest.max(shown.map(|l| l.stamp));
+            latest = latest.max(shown.map(|l| (l.stamp, *id)));
         }
         Ok(latest)
     }
@@ -163,18 +163,16 @@ impl StateDraft<'_> {
         old: Option<&Record>,
     ) -> RecordResult<Option<Record>> {
         let links = self.links(id)?;
-        let Some(stamp) = self.latest_location_stamp(&links)? else {
+        let Some((stamp, _)) = self.latest_placed(&links)? else {
             return Ok(None);
         };
-        let Some(then) = self.record_at(stamp, id)? else {
+        let Some(then) = self.record_at(stamp.dot(), id)? else {
             return Ok(None);
         };
         let mut record = Record::new(id);
         record.fields = old.map_or_else(|| then.fields.clone(), |r| r.fields.clone());
-        record
-            .derived
-            .content
-            .extend(then.visible_versions().first().map(without_marks));
+        let version = then.visible_versions().first();
+        record.derived.content.extend(version.map(without_marks));
         record.derived.links = u32::try_from(links.len()).unwrap_or(u32::MAX);
         Ok(Some(record))
     }
@@ -201,23 +199,14 @@ impl StateDraft<'_> {
         id: FileId,
         old: Option<&Record>,
     ) -> RecordResult<Option<Record>> {
-        let Some(stamp) = self.latest_location_stamp(&self.children(id)?)? else {
+        let Some((stamp, _)) = self.latest_placed(&self.children(id)?)? else {
             return self.derive_from_links(id, old);
         };
-        let then = self.record_at(stamp, id)?;
+        let then = self.record_at(stamp.dot(), id)?;
         let mut record = Record::new(id);
-        record.fields = match (old, &then) {
-            (Some(r), _) | (None, Some(r)) => r.fields.clone(),
-            (None, None) => model::FileMetadata::default(),
-        };
-        record.derived.content.push(FileVersion {
-            stamp,
-            kind: FileKind::Dir,
-            blob: Oid::null(gix::hash::Kind::Sha1),
-            replaces: Vec::new(),
-            copy_at: Vec::new(),
-            unlinked_from: Vec::new(),
-        });
+        let known = old.or(then.as_ref());
+        record.fields = known.map(|r| r.fields.clone()).unwrap_or_default();
+        record.derived.content = vec![FileVersion::new(stamp, (FileKind::Dir, NO_BLOB))];
         let was = then.as_ref().and_then(Record::visible_location);
         let fell_back = self.fallbacks.contains_key(&id);
         record.derived.location = Some(Box::new(match was {

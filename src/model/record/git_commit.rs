@@ -47,6 +47,16 @@ impl GitCommit {
         self.author == self.committer && self.author.windows(8).any(|it| it == b"@cellfs>")
     }
 
+    /// Returns the name of the author, without the address.
+    pub(crate) fn author_name(&self) -> String {
+        text_before(&self.author, b'<')
+    }
+
+    /// Returns the first line of the message.
+    pub(crate) fn subject(&self) -> String {
+        text_before(&self.message, b'\n')
+    }
+
     /// Returns the value of an additional header.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
@@ -57,12 +67,9 @@ impl GitCommit {
     /// Returns the commit time in seconds since 1970, or 0 if unparsable.
     #[must_use]
     pub fn seconds(&self) -> i64 {
-        let mut words = self.committer.rsplit(|b| *b == b' ');
-        let _zone = words.next();
-        words
-            .next()
-            .and_then(|w| std::str::from_utf8(w).ok()?.parse().ok())
-            .unwrap_or(0)
+        let before_zone = self.committer.rsplit(|b| *b == b' ').nth(1);
+        let seconds = before_zone.and_then(|word| std::str::from_utf8(word).ok()?.parse().ok());
+        seconds.unwrap_or(0)
     }
 
     /// Returns whether cellfs made the commit for its own use, so that the tree holds no files.
@@ -80,10 +87,7 @@ impl GitCommit {
             out.extend_from_slice(format!("parent {p}\n").as_bytes());
         }
         let mut line = |name: &[u8], value: &[u8]| {
-            out.extend_from_slice(name);
-            out.push(b' ');
-            out.extend_from_slice(value);
-            out.push(b'\n');
+            out.extend([name, b" ", value, b"\n"].into_iter().flatten());
         };
         line(b"author", &self.author);
         line(b"committer", &self.committer);
@@ -109,24 +113,19 @@ impl GitCommit {
 #[must_use]
 pub fn identity(name: &str, email: &str, seconds: i64) -> Vec<u8> {
     let clean = |text: &str, default: &str| {
-        let kept: String = text
-            .chars()
-            .filter(|c| !c.is_control() && !matches!(c, '<' | '>'))
-            .collect();
-        let kept = kept.trim().to_owned();
-        if kept.is_empty() {
-            default.to_owned()
-        } else {
-            kept
+        let kept = text.replace(|c: char| c.is_control() || matches!(c, '<' | '>'), "");
+        match kept.trim() {
+            "" => default.to_owned(),
+            kept => kept.to_owned(),
         }
     };
-    format!(
-        "{} <{}> {} +0000",
-        clean(name, NAME),
-        clean(email, EMAIL),
-        seconds.max(0)
-    )
-    .into_bytes()
+    let (name, email) = (clean(name, NAME), clean(email, EMAIL));
+    format!("{name} <{email}> {} +0000", seconds.max(0)).into_bytes()
+}
+
+fn text_before(bytes: &[u8], end: u8) -> String {
+    let start = bytes.split(|byte| *byte == end).next().unwrap_or_default();
+    String::from_utf8_lossy(start.trim_ascii()).into_owned()
 }
 
 /// Reads a commit, without the parents at which the history is cut.

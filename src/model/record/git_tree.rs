@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::base::id::Oid;
+use crate::model::record::model::FileKind;
 use crate::model::record::{RecordError, RecordResult};
 use crate::storage::git::objects::{ObjectKind, ObjectStore, canonical_mode};
 
@@ -30,21 +31,45 @@ pub struct TreeEntry {
 }
 
 impl TreeEntry {
+    pub(crate) fn new(mode: u32, name: impl Into<Vec<u8>>, id: Oid) -> Self {
+        let name = name.into();
+        Self { mode, name, id }
+    }
+
     /// Whether the entry is a tree.
     #[must_use]
     pub fn is_tree(&self) -> bool {
         self.mode == TREE
     }
 
-    /// Returns git's sort key: the name, with `/` appended for a directory.
-    #[must_use]
-    pub fn sort_key(&self) -> Vec<u8> {
-        let mut key = self.name.clone();
-        if self.is_tree() {
-            key.push(b'/');
+    /// Returns the file type that the mode stands for.
+    pub(crate) fn kind(&self) -> FileKind {
+        match self.mode {
+            TREE => FileKind::Dir,
+            LINK => FileKind::Symlink,
+            GITLINK => FileKind::Gitlink,
+            _ => FileKind::File,
         }
-        key
     }
+}
+
+/// Appends a name to the path of a directory. The path of the root is empty.
+pub(crate) fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    let separator: &[u8] = if dir.is_empty() { b"" } else { b"/" };
+    [dir, separator, name].concat()
+}
+
+/// Reads the entries of a tree by name. An absent tree has no entries.
+pub(crate) fn read_by_name(
+    objs: &dyn ObjectStore,
+    tree: Option<Oid>,
+) -> RecordResult<BTreeMap<Vec<u8>, TreeEntry>> {
+    let entries = tree.map_or(Ok(Vec::new()), |tree| read(objs, &tree))?;
+    Ok(entries.into_iter().map(|e| (e.name.clone(), e)).collect())
+}
+
+fn malformed(id: &Oid) -> RecordError {
+    RecordError::malformed(*id, "a tree", "its entries do not parse")
 }
 
 /// Reads the entries of a tree.
@@ -53,7 +78,7 @@ impl TreeEntry {
 /// Fails if the object is missing or not a valid tree.
 pub fn read(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<Vec<TreeEntry>> {
     let data = objs.get(id, ObjectKind::Tree)?;
-    parse(&data).ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))
+    parse(&data).ok_or_else(|| malformed(id))
 }
 
 /// Sorts `entries` and stores the resulting tree.
@@ -74,8 +99,7 @@ pub type GitTreeEdits = BTreeMap<Vec<u8>, Option<TreeEntry>>;
 /// Fails if the tree is missing or malformed, or the store fails.
 pub fn edit(objs: &dyn ObjectStore, id: &Oid, edits: GitTreeEdits) -> RecordResult<Oid> {
     let data = objs.get(id, ObjectKind::Tree)?;
-    let out = apply_edits(&data, edits)
-        .ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))?;
+    let out = apply_edits(&data, edits).ok_or_else(|| malformed(id))?;
     Ok(objs.put(ObjectKind::Tree, out)?)
 }
 
@@ -121,14 +145,9 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut rest = data.as_slice();
     while !rest.is_empty() {
-        let (mode, found, oid) = next(&mut rest)
-            .ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))?;
+        let (mode, found, oid) = next(&mut rest).ok_or_else(|| malformed(id))?;
         if found == name {
-            return Ok(Some(TreeEntry {
-                mode,
-                name: name.to_vec(),
-                id: oid,
-            }));
+            return Ok(Some(TreeEntry::new(mode, name, oid)));
         }
     }
     Ok(None)
@@ -160,11 +179,7 @@ pub fn parse(mut data: &[u8]) -> Option<Vec<TreeEntry>> {
     let mut entries = Vec::new();
     while !data.is_empty() {
         let (mode, name, id) = next(&mut data)?;
-        entries.push(TreeEntry {
-            mode,
-            name: name.to_vec(),
-            id,
-        });
+        entries.push(TreeEntry::new(mode, name, id));
     }
     Some(entries)
 }
@@ -186,7 +201,7 @@ fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
 /// Sorts and encodes `entries`.
 #[must_use]
 pub fn encode(mut entries: Vec<TreeEntry>) -> Vec<u8> {
-    entries.sort_by_cached_key(TreeEntry::sort_key);
+    entries.sort_by(|a, b| order((&a.name, a.is_tree()), (&b.name, b.is_tree())));
     let mut out = Vec::with_capacity(entries.len() * 40);
     for e in &entries {
         push(&mut out, e);

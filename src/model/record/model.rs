@@ -8,6 +8,12 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 
+/// The blob of a version that has no content, such as a directory or a hard link.
+pub const NO_BLOB: Oid = Oid::null(gix::hash::Kind::Sha1);
+
+/// A file type and a content blob.
+pub type TypedBlob = (FileKind, Oid);
+
 /// The type of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub enum FileKind {
@@ -89,6 +95,27 @@ pub struct FileVersion {
     pub unlinked_from: Vec<Dot>,
 }
 
+impl FileVersion {
+    /// Returns a version that replaces nothing and has no marks.
+    pub(crate) fn new(stamp: Stamp, (kind, blob): TypedBlob) -> Self {
+        Self {
+            stamp,
+            kind,
+            blob,
+            replaces: Vec::new(),
+            copy_at: Vec::new(),
+            unlinked_from: Vec::new(),
+        }
+    }
+
+    /// Makes the version a permanent conflict copy at a location.
+    pub(crate) fn mark_copy_at(&mut self, location: Dot) {
+        self.copy_at.push(location);
+        self.copy_at.sort_unstable();
+        self.copy_at.dedup();
+    }
+}
+
 /// A surviving location of a file.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct FileLocation {
@@ -102,8 +129,9 @@ pub struct FileLocation {
     pub prev: Option<(FileId, EntryName)>,
 }
 
-/// A last-writer-wins register: the value with the later stamp wins.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+/// A last-writer-wins register: the greater register wins, which is the one with the later stamp.
+/// Only a faulty peer gives two values one stamp, and then the value breaks the tie.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct LwwRegister<T> {
     /// The commit setting the value.
     pub stamp: Stamp,
@@ -126,6 +154,14 @@ pub struct FileMetadata {
     pub xattrs: BTreeMap<XattrName, LwwRegister<Option<Vec<u8>>>>,
 }
 
+impl FileMetadata {
+    /// Returns the extended attributes that are set.
+    pub(crate) fn into_xattrs(self) -> BTreeMap<XattrName, Vec<u8>> {
+        let all = self.xattrs.into_iter();
+        all.filter_map(|(name, v)| Some((name, v.value?))).collect()
+    }
+}
+
 /// Name of an extended attribute including the namespace, such as `user.x`.
 pub type XattrName = Vec<u8>;
 
@@ -133,7 +169,7 @@ pub type XattrName = Vec<u8>;
 ///
 /// `content` and `location` are the asserted parts, written by commits. The lists are sorted by
 /// stamp, latest first, without duplicates.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
 pub struct Record {
     /// The file id.
     pub id: FileId,
@@ -196,25 +232,23 @@ pub mod oid_bytes {
     }
 }
 
+/// An object id inside an option or a list.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RawOid(#[serde(with = "oid_bytes")] pub(super) Oid);
+
 /// Optional object ids as 20 raw bytes.
 pub mod maybe_oid_bytes {
     use gix::ObjectId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::RawOid;
 
     /// Writes an optional id.
     ///
     /// # Errors
     /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(id: &Option<ObjectId>, s: S) -> Result<S::Ok, S::Error> {
-        let bytes: Option<[u8; 20]> = match id {
-            None => None,
-            Some(id) => Some(
-                id.as_slice()
-                    .try_into()
-                    .map_err(serde::ser::Error::custom)?,
-            ),
-        };
-        bytes.serialize(s)
+        id.map(RawOid).serialize(s)
     }
 
     /// Reads an optional id.
@@ -222,6 +256,6 @@ pub mod maybe_oid_bytes {
     /// # Errors
     /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<ObjectId>, D::Error> {
-        Ok(Option::<[u8; 20]>::deserialize(d)?.map(ObjectId::from))
+        Ok(Option::<RawOid>::deserialize(d)?.map(|it| it.0))
     }
 }

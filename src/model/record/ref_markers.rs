@@ -90,10 +90,8 @@ impl VolumeRefs {
             let note = git_commit::read(objs, &marker.to)?;
             let name = String::from_utf8_lossy(&note.message).into_owned();
             if name.starts_with(BRANCHES) && ref_name::check(&name).is_ok() {
-                let value = note
-                    .parents
-                    .first()
-                    .map(|to| RefValue { to: *to, ..*marker });
+                let first_value = note.parents.first().copied();
+                let value = first_value.map(|to| RefValue { to, ..*marker });
                 choices.push(DefaultChoice { name, value });
             }
         }
@@ -120,10 +118,8 @@ impl VolumeRefs {
         let mut ids = Vec::new();
         for marker in self.values(REPLACED) {
             let text = git_commit::read(objs, &marker.to)?.message;
-            ids.extend(
-                text.split(|b| *b == b'\n')
-                    .filter_map(|hex| Oid::from_hex(hex).ok()),
-            );
+            let lines = text.split(|b| *b == b'\n');
+            ids.extend(lines.filter_map(|hex| Oid::from_hex(hex).ok()));
         }
         Ok(ids)
     }
@@ -151,11 +147,8 @@ pub fn note_replaced(
     }
     let mut listed: HashSet<Oid> = ids.iter().copied().collect();
     let earlier = refs.replaced_commits(graph.objs)?.into_iter();
-    ids.extend(
-        earlier
-            .filter(|id| listed.insert(*id))
-            .take(EARLIER_REPLACED_MAX),
-    );
+    let unlisted = earlier.filter(|id| listed.insert(*id));
+    ids.extend(unlisted.take(EARLIER_REPLACED_MAX));
     let lines: Vec<String> = ids.iter().map(Oid::to_string).collect();
     put_note(graph.objs, &lines.join("\n"), Some(new))
 }

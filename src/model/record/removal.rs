@@ -27,8 +27,7 @@ use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES};
 use crate::model::record::refs;
 use crate::model::record::refs::RefValue;
 use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::CutStore;
-use crate::storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
+use crate::storage::git::objects::{CutStore, ObjectKind, ObjectStore, RemovedObjects};
 
 const DATA_ENTRY: &[u8] = b"data";
 
@@ -276,13 +275,9 @@ pub fn put_note(
     time_ms: u64,
 ) -> RecordResult<Oid> {
     let data = postcard::to_extend(value, vec![format::REMOVALS]).map_err(RecordError::Encode)?;
-    let entry = |mode, name: &[u8], id| TreeEntry {
-        mode,
-        name: name.to_vec(),
-        id,
-    };
-    let mut entries = vec![entry(FILE, DATA_ENTRY, objs.put(ObjectKind::Blob, data)?)];
-    entries.extend(kept.map(|tree| entry(TREE, b"kept", tree)));
+    let data = objs.put(ObjectKind::Blob, data)?;
+    let mut entries = vec![TreeEntry::new(FILE, DATA_ENTRY, data)];
+    entries.extend(kept.map(|tree| TreeEntry::new(TREE, "kept", tree)));
     let seconds = i64::try_from(time_ms / 1000).unwrap_or(i64::MAX);
     let tree = git_tree::put(objs, entries)?;
     // The message is part of the stored format.
@@ -312,24 +307,22 @@ fn read_notes<T: DeserializeOwned>(
 
 /// Lists of object ids, each as 20 raw bytes.
 pub(crate) mod oid_list {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use serde::{Deserialize, Deserializer, Serializer};
 
     use crate::base::id::Oid;
-
-    #[derive(Serialize, Deserialize)]
-    struct ListedOid(#[serde(with = "super::oid_bytes")] Oid);
+    use crate::model::record::model::RawOid;
 
     pub(crate) fn serialize<'a, S: Serializer>(
         ids: impl IntoIterator<Item = &'a Oid>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        to.collect_seq(ids.into_iter().copied().map(ListedOid))
+        to.collect_seq(ids.into_iter().copied().map(RawOid))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<Oid>>(
         from: D,
     ) -> Result<C, D::Error> {
-        let ids = Vec::<ListedOid>::deserialize(from)?;
+        let ids = Vec::<RawOid>::deserialize(from)?;
         Ok(ids.into_iter().map(|it| it.0).collect())
     }
 }

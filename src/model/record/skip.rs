@@ -48,8 +48,7 @@ impl<'a> RecordScanner<'a> {
     fn varint(&mut self) -> Option<u64> {
         let mut out = 0u64;
         for shift in (0..64).step_by(7) {
-            let (b, rest) = self.0.split_first()?;
-            self.0 = rest;
+            let b = self.0.split_off_first()?;
             out |= u64::from(b & 0x7f) << shift;
             if b & 0x80 == 0 {
                 let shortest = shift == 0 || *b > 0;
@@ -60,43 +59,28 @@ impl<'a> RecordScanner<'a> {
     }
 
     fn varints(&mut self, n: usize) -> Option<()> {
-        for _ in 0..n {
-            self.varint()?;
-        }
-        Some(())
+        (0..n).try_for_each(|_| self.varint().map(drop))
     }
 
     fn raw(&mut self, n: usize) -> Option<()> {
-        self.0 = self.0.get(n..)?;
-        Some(())
+        self.0.split_off(..n).map(drop)
     }
 
     fn bytes(&mut self) -> Option<&'a [u8]> {
         let n = usize::try_from(self.varint()?).ok()?;
-        let (bytes, rest) = self.0.split_at_checked(n)?;
-        self.0 = rest;
-        Some(bytes)
+        self.0.split_off(..n)
     }
 
     fn option(&mut self, some: impl Fn(&mut Self) -> Option<()>) -> Option<()> {
-        match self.0.split_first()? {
-            (0, rest) => {
-                self.0 = rest;
-                Some(())
-            }
-            (1, rest) => {
-                self.0 = rest;
-                some(self)
-            }
+        match self.0.split_off_first()? {
+            0 => Some(()),
+            1 => some(self),
             _ => None,
         }
     }
 
     fn list(&mut self, each: impl Fn(&mut Self) -> Option<()>) -> Option<()> {
-        for _ in 0..self.varint()? {
-            each(self)?;
-        }
-        Some(())
+        (0..self.varint()?).try_for_each(|_| each(self))
     }
 
     fn content(&mut self) -> Option<()> {

@@ -4,6 +4,7 @@
 //! directory form a contiguous key range. The record commit contains the two tries, so any past
 //! state can be browsed without a local index.
 
+use std::borrow::Cow;
 use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
@@ -11,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
+use crate::base::stamp::Dot;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::model::{FileKind, Record, oid_bytes};
+use crate::model::record::model::{FileKind, FileLocation, FileVersion, Record, oid_bytes};
 use crate::model::record::refs;
 use crate::model::record::skip;
 use crate::model::record::trie;
@@ -43,9 +45,8 @@ impl TrieEntry for NameEntry {
         Some((place, data.len() - rest.len()))
     }
 
-    fn with_decoded(id: &Self, _: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
-        f(id);
-        Ok(())
+    fn decode<'a>(id: &'a Self, _: &[u8]) -> postcard::Result<Cow<'a, Self>> {
+        Ok(Cow::Borrowed(id))
     }
 
     fn key(id: &Self) -> TrieKey {
@@ -72,9 +73,8 @@ impl TrieEntry for Record {
         skip::record(data)
     }
 
-    fn with_decoded(_: &FileId, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
-        f(&postcard::from_bytes(data)?);
-        Ok(())
+    fn decode<'a>(_: &'a FileId, data: &[u8]) -> postcard::Result<Cow<'a, Self>> {
+        postcard::from_bytes(data).map(Cow::Owned)
     }
 
     fn key(id: &FileId) -> TrieKey {
@@ -92,25 +92,39 @@ impl Record {
     pub fn new(id: FileId) -> Self {
         Self {
             id,
-            content: Vec::new(),
-            location: Vec::new(),
-            fields: crate::model::record::model::FileMetadata::default(),
-            derived: crate::model::record::model::DerivedParts::default(),
+            ..Self::default()
         }
     }
 
     /// Returns the derived location if present, otherwise the latest asserted location.
     #[must_use]
-    pub fn visible_location(&self) -> Option<&crate::model::record::model::FileLocation> {
-        self.derived
-            .location
-            .as_deref()
-            .or_else(|| self.location.first())
+    pub fn visible_location(&self) -> Option<&FileLocation> {
+        let derived = self.derived.location.as_deref();
+        derived.or_else(|| self.location.first())
+    }
+
+    /// Returns the dot of the visible location.
+    pub(crate) fn location_dot(&self) -> Option<Dot> {
+        self.visible_location().map(|l| l.stamp.dot())
+    }
+
+    /// Returns the dots of all versions and of all locations, asserted or derived.
+    pub(crate) fn all_dots(&self) -> (Vec<Dot>, Vec<Dot>) {
+        let versions = self.content.iter().chain(&self.derived.content);
+        let locations = self.location.iter().chain(self.derived.location.as_deref());
+        let content = versions.map(|c| c.stamp.dot()).collect();
+        (content, locations.map(|l| l.stamp.dot()).collect())
+    }
+
+    /// Returns the merged text, if it includes `version`.
+    pub(crate) fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
+        let text = self.derived.text.as_ref()?;
+        (text.versions.contains(&version.stamp.dot())).then_some(text.blob)
     }
 
     /// Returns the derived versions if present, otherwise the asserted versions.
     #[must_use]
-    pub fn visible_versions(&self) -> &[crate::model::record::model::FileVersion] {
+    pub fn visible_versions(&self) -> &[FileVersion] {
         if self.derived.content.is_empty() {
             &self.content
         } else {
@@ -119,7 +133,7 @@ impl Record {
     }
 
     /// Returns the visible versions, followed by the asserted versions that are hidden.
-    pub fn all_versions(&self) -> impl Iterator<Item = &crate::model::record::model::FileVersion> {
+    pub fn all_versions(&self) -> impl Iterator<Item = &FileVersion> {
         let derived = &self.derived.content;
         let is_derived = |blob| derived.iter().any(|version| version.blob == blob);
         let hidden = self.content.iter().filter(move |it| !is_derived(it.blob));
@@ -130,6 +144,11 @@ impl Record {
     #[must_use]
     pub fn kind(&self) -> Option<FileKind> {
         self.visible_versions().first().map(|c| c.kind)
+    }
+
+    /// Returns whether the latest version is a directory.
+    pub(crate) fn is_dir(&self) -> bool {
+        self.kind() == Some(FileKind::Dir)
     }
 
     /// Returns the file's entry in the name trie, if the file has a visible location.
@@ -150,10 +169,7 @@ impl Record {
     pub fn link_entry(&self) -> Option<NameEntry> {
         let target = self.kind()?.link_target()?;
         self.name_entry()?;
-        Some(crate::model::record::draft::list_entry(
-            link_list(target),
-            self.id,
-        ))
+        Some(list_entry(link_list(target), self.id))
     }
 
     /// Whether several versions survive.
@@ -212,6 +228,15 @@ impl RecordState {
         trie::get(src, self.ids, &id)
     }
 
+    /// Returns the primary name of a file, if the file has a visible location.
+    pub(crate) fn name_entry(
+        &self,
+        src: RecordStore<'_>,
+        id: FileId,
+    ) -> RecordResult<Option<NameEntry>> {
+        Ok(self.record(src, id)?.and_then(|r| r.name_entry()))
+    }
+
     /// Returns the sorted ids of the files at `name` in `parent`.
     ///
     /// # Errors
@@ -242,19 +267,24 @@ impl RecordState {
         parent: FileId,
     ) -> RecordResult<Vec<(EntryName, FileId)>> {
         let mut out = Vec::new();
-        let key = TrieKey::of_id(parent);
-        trie::visit(
-            src,
-            self.names,
-            &key,
-            PARENT_DIGITS,
-            &mut |p: &NameEntry| {
-                if p.parent == parent {
-                    out.push((p.name.clone(), p.id));
-                }
-            },
-        )?;
+        self.visit_children(src, parent, &mut |p| out.push((p.name.clone(), p.id)))?;
         Ok(out)
+    }
+
+    /// Streaming form of [`Self::children`].
+    pub(crate) fn visit_children(
+        &self,
+        src: RecordStore<'_>,
+        parent: FileId,
+        visit: &mut dyn FnMut(&NameEntry),
+    ) -> RecordResult<()> {
+        let mut in_parent = |entry: &NameEntry| {
+            if entry.parent == parent {
+                visit(entry);
+            }
+        };
+        let key = TrieKey::of_id(parent);
+        trie::visit(src, self.names, &key, PARENT_DIGITS, &mut in_parent)
     }
 
     /// Returns every name of a file: the primary name, then the hard links in id order.
@@ -269,7 +299,7 @@ impl RecordState {
         let mut out: Vec<NameEntry> = record.name_entry().into_iter().collect();
         if record.derived.links > 0 {
             for link in read_list(src, self, link_list(record.id))? {
-                out.extend(self.record(src, link)?.and_then(|r| r.name_entry()));
+                out.extend(self.name_entry(src, link)?);
             }
         }
         Ok(out)
@@ -281,10 +311,7 @@ impl RecordState {
     /// Fails if the state cannot be read.
     pub fn records(&self, src: RecordStore<'_>) -> RecordResult<Vec<Record>> {
         let mut out = Vec::new();
-        let key = TrieKey::of_id(FileId::ROOT);
-        trie::visit(src, self.ids, &key, 0, &mut |r: &Record| {
-            out.push(r.clone());
-        })?;
+        trie::visit_all(src, self.ids, &mut |r: &Record| out.push(r.clone()))?;
         Ok(out)
     }
 
@@ -331,6 +358,16 @@ pub fn link_list(file: FileId) -> FileId {
     halves.iter_mut().for_each(|h| bytes.fill(h));
     let [branch, n] = halves.map(u64::from_be_bytes);
     FileId { branch, n }
+}
+
+/// Returns the entry for file `id` in the pseudo-directory `list`.
+pub(crate) fn list_entry(list: FileId, id: FileId) -> NameEntry {
+    let name = EntryName::new(format!("{:032x}", id.as_u128()));
+    NameEntry {
+        parent: list,
+        name: name.unwrap_or_else(|_| unreachable!("digits are a name")),
+        id,
+    }
 }
 
 /// Returns the sorted ids in the pseudo-directory `list`.

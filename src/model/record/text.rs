@@ -11,7 +11,6 @@ use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge_drivers::MergeDriver;
 use crate::model::record::draft::StateDraft;
 use crate::model::record::model::{FileKind, FileVersion, MergedText, Record};
-use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::{RecordResult, commit};
 use crate::storage::git::objects::ObjectKind;
 
@@ -37,11 +36,7 @@ impl StateDraft<'_> {
         }
         let was = record.derived.text.take();
         let free = unmarked(&record);
-        let differ = free.windows(2).any(|w| match w {
-            [a, b] => a.blob != b.blob,
-            _ => false,
-        });
-        if differ {
+        if free.windows(2).any(|pair| pair[0].blob != pair[1].blob) {
             let versions = free.iter().map(|c| c.stamp.dot()).collect();
             let blob = self.merge_versions(&record, free)?;
             record.derived.text = blob.map(|blob| Box::new(MergedText { blob, versions }));
@@ -129,28 +124,24 @@ impl StateDraft<'_> {
         versions: Vec<FileVersion>,
         memo: &mut TextMergeMemo,
     ) -> RecordResult<Option<Oid>> {
-        let mut folded: Vec<FileVersion> = Vec::new();
-        let mut merged: Option<Oid> = None;
-        for next in versions.into_iter().rev() {
-            merged = match merged {
-                None => Some(next.blob),
-                Some(sum) => {
-                    let base = self.merge_bases(id, &folded, &next)?;
-                    if base.is_empty() {
-                        return Ok(None);
-                    }
-                    let Some(base) = self.fold(id, base, memo)? else {
-                        return Ok(None);
-                    };
-                    let Some(blob) = self.merge_bytes(&memo.driver, [sum, base, next.blob])? else {
-                        return Ok(None);
-                    };
-                    Some(blob)
-                }
-            };
-            folded.push(next);
+        let mut earliest_first = versions.into_iter().rev();
+        let Some(first) = earliest_first.next() else {
+            return Ok(None);
+        };
+        let (mut merged, mut folded) = (first.blob, vec![first]);
+        for next in earliest_first {
+            let bases = self.merge_bases(id, &folded, &next)?;
+            if !bases.is_empty()
+                && let Some(base) = self.fold(id, bases, memo)?
+                && let Some(blob) = self.merge_bytes(&memo.driver, [merged, base, next.blob])?
+            {
+                merged = blob;
+                folded.push(next);
+            } else {
+                return Ok(None);
+            }
         }
-        Ok(merged)
+        Ok(Some(merged))
     }
 
     /// Returns the latest common ancestors of `next` and any of `others`, latest first.
@@ -161,14 +152,9 @@ impl StateDraft<'_> {
         next: &FileVersion,
     ) -> RecordResult<Vec<FileVersion>> {
         let mut todo: BTreeMap<Stamp, (FileVersion, MergeBaseFlags)> = BTreeMap::new();
-        for (content, mark) in others
-            .iter()
-            .map(|c| (c, FROM_OTHERS))
-            .chain([(next, FROM_NEXT)])
-        {
-            todo.entry(content.stamp)
-                .or_insert_with(|| (content.clone(), 0))
-                .1 |= mark;
+        let starts = others.iter().map(|c| (c, FROM_OTHERS));
+        for (c, mark) in starts.chain([(next, FROM_NEXT)]) {
+            todo.entry(c.stamp).or_insert_with(|| (c.clone(), 0)).1 |= mark;
         }
         let mut found = Vec::new();
         for _ in 0..STEPS_MAX {
@@ -193,12 +179,7 @@ impl StateDraft<'_> {
     }
 
     fn version_at(&mut self, id: FileId, dot: Dot) -> RecordResult<Option<FileVersion>> {
-        let stamp = Stamp {
-            branch: dot.branch,
-            seq: dot.seq,
-            ..Stamp::default()
-        };
-        let then = self.record_at(stamp, id)?;
+        let then = self.record_at(dot, id)?;
         Ok(then.and_then(|r| r.content.into_iter().find(|c| c.stamp.dot() == dot)))
     }
 
@@ -208,12 +189,8 @@ impl StateDraft<'_> {
         [a, base, b]: [Oid; 3],
     ) -> RecordResult<Option<Oid>> {
         // The result must not depend on whether this node has erased the content yet.
-        let is_purged = |removals: &HistoryRemovals| {
-            [a, base, b]
-                .iter()
-                .any(|id| removals.objects.blobs.contains(id))
-        };
-        if self.dots.removals()?.is_some_and(is_purged) {
+        let purged = self.dots.removals()?.map(|it| &it.objects.blobs);
+        if purged.is_some_and(|purged| [a, base, b].iter().any(|id| purged.contains(id))) {
             return Ok(None);
         }
         let objs = self.src.objs;
@@ -233,7 +210,7 @@ const BELOW_BASE: MergeBaseFlags = 4;
 /// Returns the versions not marked as conflict copies at the visible location. Returns every
 /// version for a file with only hard links.
 fn unmarked(record: &Record) -> Vec<FileVersion> {
-    let at = record.visible_location().map(|l| l.stamp.dot());
+    let at = record.location_dot();
     let is_free = |c: &&FileVersion| at.is_none_or(|at| !c.copy_at.contains(&at));
     let shown = record.visible_versions();
     shown.iter().filter(is_free).cloned().collect()

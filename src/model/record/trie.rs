@@ -12,22 +12,26 @@ mod leaf;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 
-pub use diff::{TrieDiffRow, differing, visit_differing};
+pub use diff::visit_differing;
 pub use edit::{TrieEdit, edit};
 pub use leaf::TrieLeaf;
+#[cfg(test)]
+pub(crate) use tests::differing;
 
 use crate::base::bytes_lru::BytesLru;
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::limit;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::git_tree;
-use crate::model::record::git_tree::TreeEntry;
+use crate::model::record::git_tree::{FILE, TREE, TreeEntry};
 use crate::model::record::{RecordError, RecordResult, RecordStore};
-use crate::storage::git::objects::ObjectKind;
+use crate::storage::git::objects::{ObjectError, ObjectKind};
 use key::{DIGITS, TrieKey};
 use leaf::TrieLeafItem;
 
@@ -37,7 +41,7 @@ const LEAF_VERSION: u8 = crate::base::format::TRIES;
 /// A value stored in a trie.
 pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
     /// Uniquely identifies an entry, and orders entries with equal keys.
-    type Id: Ord + Clone + Send + Sync;
+    type Id: Ord + Clone + Debug + Send + Sync;
 
     /// The entry's identity.
     fn id(&self) -> Self::Id;
@@ -49,11 +53,11 @@ pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
     /// malformed.
     fn scan(data: &[u8]) -> Option<(Self::Id, usize)>;
 
-    /// Decodes an entry and calls `f` with the result.
+    /// Decodes the entry `id`, or borrows it if the id is the whole entry.
     ///
     /// # Errors
     /// Fails if `data` is malformed.
-    fn with_decoded(id: &Self::Id, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()>;
+    fn decode<'a>(id: &'a Self::Id, data: &[u8]) -> postcard::Result<Cow<'a, Self>>;
 
     /// Returns the entry's trie key.
     fn trie_key(&self) -> TrieKey {
@@ -122,12 +126,7 @@ pub fn get<T: TrieEntry>(src: RecordStore<'_>, root: Oid, id: &T::Id) -> RecordR
         };
         let at = depth + b.skip.len();
         let leads = (depth..).zip(&b.skip).all(|(i, d)| key.digit(i) == *d);
-        let child = b
-            .children
-            .get(usize::from(key.digit(at)))
-            .copied()
-            .flatten();
-        let Some(child) = child.filter(|_| leads) else {
+        let Some(child) = b.children[usize::from(key.digit(at))].filter(|_| leads) else {
             return Ok(None);
         };
         node = load(src, child, at + 1)?;
@@ -147,67 +146,59 @@ pub fn visit<T: TrieEntry>(
     digits: usize,
     f: &mut dyn FnMut(&T),
 ) -> RecordResult<()> {
-    // The root may be a blob or a tree. For deeper nodes the parent entry gives the kind.
-    match load_root(src, root)? {
-        TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
-        TrieNode::Branch(b) => visit_branch(src, &b, 0, prefix, digits, f)?,
-    }
-    Ok(())
+    visit_node(src, &load_root(src, root)?, 0, (prefix, digits), f)
 }
 
-fn visit_leaf<T: TrieEntry>(
-    leaf: &TrieLeaf<T>,
-    prefix: &TrieKey,
-    digits: usize,
-    f: &mut dyn FnMut(&T),
-) -> RecordResult<()> {
-    for (i, id) in leaf.ids().iter().enumerate() {
-        // For a full key the caller filters by id, avoiding the cost of computing keys.
-        if digits == 0 || digits >= DIGITS || T::key(id).common_digits(prefix, 0) >= digits {
-            leaf.with_entry(i, f)?;
-        }
-    }
-    Ok(())
-}
-
-fn visit_branch<T: TrieEntry>(
+/// Calls `f` for all entries, in key order.
+pub(crate) fn visit_all<T: TrieEntry>(
     src: RecordStore<'_>,
-    b: &TrieBranch,
-    depth: usize,
-    prefix: &TrieKey,
-    digits: usize,
+    root: Oid,
     f: &mut dyn FnMut(&T),
 ) -> RecordResult<()> {
-    for (i, d) in b.skip.iter().enumerate() {
-        if depth + i < digits && prefix.digit(depth + i) != *d {
-            return Ok(());
+    visit(src, root, &TrieKey::of_id(FileId::ROOT), 0, f)
+}
+
+fn visit_node<T: TrieEntry>(
+    src: RecordStore<'_>,
+    node: &TrieNode<T>,
+    depth: usize,
+    (prefix, digits): (&TrieKey, usize),
+    f: &mut dyn FnMut(&T),
+) -> RecordResult<()> {
+    let fits = |at: usize, digit: u8| at >= digits || prefix.digit(at) == digit;
+    match node {
+        TrieNode::Leaf(leaf) => {
+            for (i, id) in leaf.ids().iter().enumerate() {
+                // For a full key the caller filters by id, avoiding the cost of computing keys.
+                if digits == 0 || digits >= DIGITS || T::key(id).common_digits(prefix, 0) >= digits
+                {
+                    f(leaf.entry(i)?.as_ref());
+                }
+            }
         }
-    }
-    let at = depth + b.skip.len();
-    for (d, child) in b.children.iter().enumerate() {
-        let Some(child) = child else { continue };
-        if at < digits && usize::from(prefix.digit(at)) != d {
-            continue;
+        TrieNode::Branch(b) if (depth..).zip(&b.skip).all(|(at, d)| fits(at, *d)) => {
+            let at = depth + b.skip.len();
+            for (digit, child) in (0..).zip(&b.children) {
+                if let Some(child) = child.filter(|_| fits(at, digit)) {
+                    visit_node(src, &load(src, child, at + 1)?, at + 1, (prefix, digits), f)?;
+                }
+            }
         }
-        match load(src, *child, at + 1)? {
-            TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
-            TrieNode::Branch(b) => visit_branch(src, &b, at + 1, prefix, digits, f)?,
-        }
+        TrieNode::Branch(_) => {}
     }
     Ok(())
 }
 
+/// Loads a node that may be a blob or a tree. For deeper nodes the parent entry gives the kind.
 fn load_root<T: TrieEntry>(src: RecordStore<'_>, id: Oid) -> RecordResult<TrieNode<T>> {
     if let Some(node) = cached(src, &id) {
         return Ok(node);
     }
-    let object = src.objs.find(&id)?.ok_or_else(|| missing(id))?;
-    let node = decode(id, object.kind == ObjectKind::Tree, object.data, 0)?;
-    cache_node(src, id, &node);
-    Ok(node)
+    let object = src.objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
+    decode(src, id, object.kind, object.data, 0)
 }
 
-pub(crate) fn load<T: TrieEntry>(
+fn load<T: TrieEntry>(
     src: RecordStore<'_>,
     link: TrieLink,
     depth: usize,
@@ -215,19 +206,11 @@ pub(crate) fn load<T: TrieEntry>(
     if let Some(node) = cached(src, &link.id) {
         return Ok(node);
     }
-    let kind = if link.is_tree {
-        ObjectKind::Tree
-    } else {
-        ObjectKind::Blob
+    let kind = match link.is_tree {
+        true => ObjectKind::Tree,
+        false => ObjectKind::Blob,
     };
-    let data = src.objs.get(&link.id, kind)?;
-    let node = decode(link.id, link.is_tree, data, depth)?;
-    cache_node(src, link.id, &node);
-    Ok(node)
-}
-
-fn missing(id: Oid) -> RecordError {
-    RecordError::Objects(crate::storage::git::objects::ObjectError::Missing(id))
+    decode(src, link.id, kind, src.objs.get(&link.id, kind)?, depth)
 }
 
 fn cached<T: TrieEntry>(src: RecordStore<'_>, id: &Oid) -> Option<TrieNode<T>> {
@@ -240,18 +223,22 @@ fn cache_node<T: TrieEntry>(src: RecordStore<'_>, id: Oid, node: &TrieNode<T>) {
     }
 }
 
+/// Decodes a node and adds it to the cache.
 fn decode<T: TrieEntry>(
+    src: RecordStore<'_>,
     id: Oid,
-    is_tree: bool,
+    kind: ObjectKind,
     data: Arc<Vec<u8>>,
     depth: usize,
 ) -> RecordResult<TrieNode<T>> {
-    if is_tree {
-        let branch = decode_branch(&data, depth)
-            .ok_or_else(|| RecordError::malformed(id, "a trie node", "invalid child entries"))?;
-        return Ok(TrieNode::Branch(Arc::new(branch)));
-    }
-    Ok(TrieNode::Leaf(Arc::new(TrieLeaf::parse(id, data)?)))
+    let malformed = || RecordError::malformed(id, "a trie node", "invalid child entries");
+    let node = if kind == ObjectKind::Tree {
+        TrieNode::Branch(Arc::new(decode_branch(&data, depth).ok_or_else(malformed)?))
+    } else {
+        TrieNode::Leaf(Arc::new(TrieLeaf::parse(id, data)?))
+    };
+    cache_node(src, id, &node);
+    Ok(node)
 }
 
 fn decode_branch(data: &[u8], depth: usize) -> Option<TrieBranch> {
@@ -272,7 +259,7 @@ fn decode_branch(data: &[u8], depth: usize) -> Option<TrieBranch> {
             return None;
         }
         let slot = branch.children.get_mut(usize::from(last - b'0'))?;
-        let is_leaf = e.mode == git_tree::FILE;
+        let is_leaf = e.mode == FILE;
         if slot.is_some() || !(is_leaf || e.is_tree()) {
             return None;
         }
@@ -284,38 +271,24 @@ fn decode_branch(data: &[u8], depth: usize) -> Option<TrieBranch> {
     (entries.len() >= 2).then_some(branch)
 }
 
-pub(crate) fn put_leaf<T: TrieEntry>(
+fn put_leaf<T: TrieEntry>(
     src: RecordStore<'_>,
     items: &[TrieLeafItem<T>],
 ) -> RecordResult<TrieLink> {
     let data = leaf::encode(items)?;
     let id = src.objs.put(ObjectKind::Blob, data.clone())?;
-    cache_node(
-        src,
-        id,
-        &TrieNode::Leaf(Arc::new(TrieLeaf::<T>::parse(id, Arc::new(data))?)),
-    );
+    decode::<T>(src, id, ObjectKind::Blob, Arc::new(data), 0)?;
     Ok(TrieLink { id, is_tree: false })
 }
 
-pub(crate) fn put_branch<T: TrieEntry>(
-    src: RecordStore<'_>,
-    branch: TrieBranch,
-) -> RecordResult<TrieLink> {
+fn put_branch<T: TrieEntry>(src: RecordStore<'_>, branch: TrieBranch) -> RecordResult<TrieLink> {
     let mut entries = Vec::with_capacity(8);
     for (d, child) in (b'0'..).zip(&branch.children) {
         let Some(child) = child else { continue };
         let mut name: Vec<u8> = branch.skip.iter().map(|s| s + b'0').collect();
         name.push(d);
-        entries.push(TreeEntry {
-            mode: if child.is_tree {
-                git_tree::TREE
-            } else {
-                git_tree::FILE
-            },
-            name,
-            id: child.id,
-        });
+        let mode = if child.is_tree { TREE } else { FILE };
+        entries.push(TreeEntry::new(mode, name, child.id));
     }
     let id = git_tree::put(src.objs, entries)?;
     cache_node::<T>(src, id, &TrieNode::Branch(Arc::new(branch)));

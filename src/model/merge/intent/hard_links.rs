@@ -3,20 +3,18 @@
 //! A write through any name changes the file. An unlink removes only the given name, and removing
 //! the last name deletes the file.
 
-use std::collections::BTreeSet;
-
 use super::{
-    EntryTarget, IntentContext, TypedBlob, create, create_from, dots_of, drop_all, drop_or_unlink,
-    drop_versions, mark_remaining_copies, mark_sibling_copies, primary_version, relocate,
-    target_of,
+    EntryTarget, IntentContext, TypedBlob, create, create_from, dots_of, drop_or_unlink,
+    drop_versions, files_of, mark_copy, mark_remaining_copies, mark_sibling_copies, move_record,
+    primary_version, relocate, remove_entry, write_versions,
 };
-use crate::base::id::{FileId, Oid};
+use crate::base::id::FileId;
 use crate::base::stamp::Dot;
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use crate::model::record::RecordResult;
 use crate::model::record::change::{PENDING_DOT, RecordChange};
-use crate::model::record::model::{FileKind, Record};
+use crate::model::record::model::{FileKind, NO_BLOB, Record};
 
 /// Creates a hard link with the id `fresh`. If the source is an older version shown as a conflict
 /// copy, the source first becomes a new file with the id `own`.
@@ -29,7 +27,6 @@ pub fn link(
     target: EntryTarget<'_>,
     (fresh, own): (FileId, FileId),
 ) -> RecordResult<Vec<RecordChange>> {
-    let null = Oid::null(gix::hash::Kind::Sha1);
     let mut out = Vec::new();
     let file = match primary_version(ctx, visible)? {
         Some(primary) => {
@@ -40,11 +37,11 @@ pub fn link(
         }
         None => {
             out.extend(drop_versions(ctx, &visible.versions, None)?);
-            out.extend(create_from(target_of(visible), own, visible));
+            out.extend(create_from(visible.target(), own, visible));
             own
         }
     };
-    out.extend(create(target, fresh, (FileKind::Link(file), null)));
+    out.extend(create(target, fresh, (FileKind::Link(file), NO_BLOB)));
     Ok(out)
 }
 
@@ -58,34 +55,30 @@ pub fn assert_primary_name(
     visible: &VisibleEntry,
     file: FileId,
 ) -> RecordResult<Option<RecordChange>> {
-    let record = ctx.state.record(ctx.src, file)?;
+    let record = ctx.record(file)?;
     let record = record.filter(|r| visible.link_records.is_empty() && r.location.is_empty());
-    Ok(record.map(|r| relocate(&r, target_of(visible), None)))
+    Ok(record.map(|r| relocate(&r, visible.target(), None)))
 }
 
 /// Writes a file through a hard link.
 pub(super) fn write_link(
     ctx: IntentContext<'_>,
     visible: &VisibleEntry,
-    (kind, blob): TypedBlob,
+    content: TypedBlob,
 ) -> RecordResult<Vec<RecordChange>> {
     let Some(file) = visible.versions.first() else {
         return Ok(Vec::new());
     };
-    let mut out = vec![RecordChange::Write {
-        id: file.id,
-        base: dots_of(&visible.versions, file.id),
-        kind,
-        blob,
-    }];
-    let record = ctx.state.record(ctx.src, file.id)?;
-    let beside = mark_sibling_copies(record.as_ref(), file.id, &visible.versions, file.location);
-    out.extend(beside);
+    let mut out = vec![write_versions(file.id, &visible.versions, content)];
+    if let Some(record) = ctx.record(file.id)? {
+        let marks = mark_sibling_copies(&record, &visible.versions, file.location);
+        out.extend(marks);
+    }
     if let EntryRole::Copy { .. } = &visible.role {
         // A different file holds the original name. Make the conflict name the link's real name.
         for name in &visible.link_records {
-            let record = ctx.state.record(ctx.src, name.id)?;
-            out.extend(record.map(|r| relocate(&r, target_of(visible), None)));
+            let record = ctx.record(name.id)?;
+            out.extend(record.map(|r| relocate(&r, visible.target(), None)));
         }
     }
     Ok(out)
@@ -100,44 +93,32 @@ fn remove_link(
     visible: &VisibleEntry,
     all: &[VersionRef],
 ) -> RecordResult<Vec<RecordChange>> {
-    let file = visible.versions.first().map(|v| v.id);
-    let file = match file {
-        Some(id) => ctx.state.record(ctx.src, id)?,
-        None => None,
-    };
+    let file = (visible.versions.first()).map_or(Ok(None), |v| ctx.record(v.id))?;
     let mut out = Vec::new();
     let stay = match &file {
         Some(file) => copies_at_last_name(ctx, visible, file.id, all)?,
         None => Vec::new(),
     };
     if let (Some(file), false) = (&file, stay.is_empty()) {
-        out.push(relocate(file, target_of(visible), None));
-        out.push(RecordChange::Drop {
-            id: file.id,
-            content: dots_of(&visible.versions, file.id),
-            location: Vec::new(),
-        });
-        out.extend(stay.iter().map(|v| RecordChange::MarkCopy {
-            id: v.id,
-            content: v.content,
-            location: PENDING_DOT,
-        }));
+        out.push(relocate(file, visible.target(), None));
+        let main = dots_of(&visible.versions, file.id);
+        out.push(RecordChange::drop_versions(file.id, main));
+        out.extend(stay.iter().map(|v| mark_copy(v.id, v.content, PENDING_DOT)));
     }
     for name in &visible.link_records {
-        let Some(record) = ctx.state.record(ctx.src, name.id)? else {
+        let Some(record) = ctx.record(name.id)? else {
             continue;
         };
-        let end = drop_all(&record);
-        if let Some(file) = file.as_ref().filter(|_| stay.is_empty()) {
-            let location = record.visible_location().map(|l| l.stamp.dot());
-            let location: Vec<Dot> = location.into_iter().collect();
-            let mut taken = unlink_name(file, &visible.versions, location);
-            // The drop of the link record must directly precede the unlink on the target.
-            taken.insert(taken.len().saturating_sub(1), end);
-            out.append(&mut taken);
-        } else {
-            out.push(end);
-        }
+        let unlinked = file.as_ref().filter(|_| stay.is_empty());
+        let location = Vec::from_iter(record.location_dot());
+        let mut changes = unlinked.map_or_else(Vec::new, |file| {
+            unlink_name(file, &visible.versions, location)
+        });
+        // The drop of the link record must directly precede the unlink on the target.
+        let unlink = changes.pop();
+        out.extend(changes);
+        out.push(RecordChange::drop_all(&record));
+        out.extend(unlink);
     }
     Ok(out)
 }
@@ -148,7 +129,7 @@ fn unlink_name(file: &Record, versions: &[VersionRef], location: Vec<Dot>) -> Ve
     let content = dots_of(versions, file.id);
     let mut out = Vec::new();
     if let Some(visible) = location.first() {
-        out.extend(mark_sibling_copies(Some(file), file.id, versions, *visible));
+        out.extend(mark_sibling_copies(file, versions, *visible));
     }
     out.push(RecordChange::Unlink {
         id: file.id,
@@ -208,23 +189,13 @@ pub(super) fn rename_link(
     target: EntryTarget<'_>,
     replaced: Option<&VisibleEntry>,
 ) -> RecordResult<Vec<RecordChange>> {
-    let mut out = Vec::new();
-    for id in replaced.iter().flat_map(|r| &r.dirs) {
-        out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
-    }
-    if let Some(r) = replaced.filter(|r| r.dirs.is_empty()) {
-        out.extend(remove_name(ctx, r, &[])?);
-    }
+    let mut out = replaced.map_or(Ok(Vec::new()), |r| remove_entry(ctx, r, &[]))?;
+    // Concurrent links of one name are one entry, and a single record is enough at the new name.
     for (i, name) in visible.link_records.iter().enumerate() {
-        let Some(record) = ctx.state.record(ctx.src, name.id)? else {
-            continue;
-        };
-        if i > 0 {
-            out.push(drop_or_unlink(&record));
-            continue;
-        }
-        let prev = record.name_entry().map(|p| (p.parent, p.name));
-        out.push(relocate(&record, target, prev));
+        out.extend(ctx.record(name.id)?.map(|record| match i {
+            0 => move_record(&record, target),
+            _ => drop_or_unlink(&record),
+        }));
     }
     if visible.role == EntryRole::Main {
         let own = visible.link_records.first().map(|l| l.id);
@@ -235,37 +206,27 @@ pub(super) fn rename_link(
 
 /// Removes `versions` at a primary name. Files with hard links survive under the links.
 fn unlink(ctx: IntentContext<'_>, versions: &[VersionRef]) -> RecordResult<Vec<RecordChange>> {
-    let ids: BTreeSet<FileId> = versions.iter().map(|v| v.id).collect();
     let mut out = Vec::new();
-    for id in ids {
-        let Some(record) = ctx.state.record(ctx.src, id)? else {
+    for id in files_of(versions) {
+        let Some(record) = ctx.record(id)? else {
             continue;
         };
-        if record.derived.links > 0 {
-            // Hard links show only the latest version, so an older version is dropped with the
-            // name.
-            let acted_on = dots_of(versions, id);
-            let latest = record.visible_versions().first().map(|c| c.stamp.dot());
-            if latest.is_some_and(|l| !acted_on.contains(&l)) {
-                out.push(RecordChange::Drop {
-                    id,
-                    content: acted_on,
-                    location: Vec::new(),
-                });
-            }
-            let own: Vec<VersionRef> = versions.iter().filter(|v| v.id == id).copied().collect();
-            let visible = record.visible_location().map(|l| l.stamp.dot());
-            let all = record.location.iter().map(|l| l.stamp.dot());
-            let others = all.filter(|l| Some(*l) != visible);
-            out.extend(unlink_name(
-                &record,
-                &own,
-                visible.into_iter().chain(others).collect(),
-            ));
-        } else {
+        if record.derived.links == 0 {
             let own: Vec<VersionRef> = versions.iter().filter(|v| v.id == id).copied().collect();
             out.extend(drop_versions(ctx, &own, None)?);
+            continue;
         }
+        // Hard links show only the latest version, so an older version is dropped with the name.
+        let acted_on = dots_of(versions, id);
+        let latest = record.visible_versions().first().map(|c| c.stamp.dot());
+        if latest.is_some_and(|l| !acted_on.contains(&l)) {
+            out.push(RecordChange::drop_versions(id, acted_on));
+        }
+        let visible = record.location_dot();
+        let all = record.location.iter().map(|l| l.stamp.dot());
+        let others = all.filter(|l| Some(*l) != visible);
+        let location = visible.into_iter().chain(others).collect();
+        out.extend(unlink_name(&record, versions, location));
     }
     Ok(out)
 }

@@ -11,11 +11,20 @@ use crate::model::merge::project::project;
 use crate::model::merge::visible::{list, lookup};
 use crate::model::record::cache::TrieCache;
 use crate::model::record::change::{MetadataUpdate, RecordChange, apply};
-use crate::model::record::draft::{DotResolver, EmptyDotResolver};
+use crate::model::record::draft::DotResolver;
 use crate::model::record::model::FileKind;
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore};
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+
+/// Resolves no dots, which is enough for the first state of a volume.
+struct EmptyDotResolver;
+
+impl DotResolver for EmptyDotResolver {
+    fn record_commit(&self, _: Dot) -> RecordResult<Option<Oid>> {
+        Ok(None)
+    }
+}
 
 /// An object store counting reads and writes.
 #[derive(Default)]

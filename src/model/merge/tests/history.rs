@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use testkit::SeededRng;
 
 use super::world::{MergeTestWorld, name};
+use crate::model::merge::intent::is_plain_file;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::change::RecordChange;
 use crate::model::record::conflict;
@@ -24,6 +25,10 @@ pub(super) struct RandomHistory {
     pub(super) world: MergeTestWorld,
     pub(super) expected: Vec<(usize, TextListing)>,
     pub(super) rng: SeededRng,
+    /// The kinds of steps to draw from.
+    weights: &'static [(&'static str, usize)],
+    /// The kinds of steps that the history has.
+    pub(super) taken: BTreeSet<&'static str>,
 }
 
 /// Selects the kind of generated files.
@@ -64,7 +69,7 @@ const RULES: [&str; 5] = [
 const LINES: &str = "1\n2\n3\n4\n5\n6\n7\n8\n9\n";
 
 /// Operations and weights. A step draws until an operation is applicable.
-const WEIGHTS: [(&str, usize); 11] = [
+pub(super) const WEIGHTS: [(&str, usize); 12] = [
     ("link", 5),
     ("write", 6),
     ("create", 3),
@@ -76,16 +81,20 @@ const WEIGHTS: [(&str, usize); 11] = [
     ("rmdir", 2),
     ("noop", 2),
     ("seal", 2),
+    ("save", 4),
 ];
 
 impl RandomHistory {
-    /// Generates the history for `seed`.
-    pub(super) fn random(seed: u64, flavour: HistoryFlavour) -> Self {
+    /// Generates the history for `seed`. A further kind of step gives every seed another history,
+    /// so recorded seeds leave out the saves.
+    pub(super) fn random(seed: u64, flavour: HistoryFlavour, with_saves: bool) -> Self {
         let texts = flavour.has_texts();
         let mut h = Self {
             world: MergeTestWorld::default(),
             expected: Vec::new(),
             rng: SeededRng::new(seed),
+            weights: &WEIGHTS[..WEIGHTS.len() - usize::from(!with_saves)],
+            taken: BTreeSet::new(),
         };
         let nodes = 3 + h.rng.below(3);
         let steps = 6 + h.rng.below(9);
@@ -126,11 +135,11 @@ impl RandomHistory {
     ) -> usize {
         let time = self.time_after(parents);
         let state = self.world.state(parents);
-        let sum: usize = WEIGHTS.iter().map(|(_, w)| w).sum();
+        let sum: usize = self.weights.iter().map(|(_, w)| w).sum();
         for _ in 0..8 {
             let mut at = self.rng.below(sum);
             let mut kind = "noop";
-            for (what, weight) in WEIGHTS {
+            for &(what, weight) in self.weights {
                 if at < weight {
                     kind = what;
                     break;
@@ -138,9 +147,19 @@ impl RandomHistory {
                 at -= weight;
             }
             if kind == "seal" && parents.len() > 1 {
+                self.taken.insert(kind);
                 return self.world.checkpoint(node, parents, time);
             }
+            if kind == "save"
+                && let Some(commit) = self.save(node, parents, time, step, flavour)
+            {
+                self.taken.insert(kind);
+                return commit;
+            }
             if let Some((note, changes, disk)) = self.act(kind, &state, step, flavour) {
+                // With a single parent there is nothing to seal.
+                self.taken
+                    .insert(if kind == "seal" { "noop" } else { kind });
                 let commit = self.world.commit(node, parents, time, &note, &changes);
                 if flavour != HistoryFlavour::Links {
                     self.expected.push((commit, disk));
@@ -149,6 +168,49 @@ impl RandomHistory {
             }
         }
         self.world.commit(node, parents, time, "nothing", &[])
+    }
+
+    /// Saves like an editor: one commit creates a temporary file with the edited text, and the next
+    /// renames that file over the original. Returns the second commit.
+    fn save(
+        &mut self,
+        node: u64,
+        parents: &[usize],
+        time: u64,
+        step: usize,
+        flavour: HistoryFlavour,
+    ) -> Option<usize> {
+        let state = self.world.state(parents);
+        let tree = self.world.tree(&state);
+        let mut disk = disk_of(&self.world, &tree);
+        let path = pick(&mut self.rng, &paths(&tree, is_plain_file))?;
+        let text = if path.ends_with(ATTRIBUTES) {
+            pick(&mut self.rng, &RULES)?.to_owned()
+        } else {
+            new_text(&mut self.rng, &disk[&path], step, flavour.has_texts())
+        };
+        let (w, temporary) = (&mut self.world, format!("{path}~"));
+        let changes = w.create(&state, &temporary, Some(&text));
+        let created = w.commit(
+            node,
+            parents,
+            time,
+            &format!("create {temporary}={text:?}"),
+            &changes,
+        );
+        let changes = w.save(&w.state(&[created]), &temporary, &path);
+        let saved = w.commit(
+            node,
+            &[created],
+            time + 1,
+            &format!("save {temporary} over {path}"),
+            &changes,
+        );
+        if flavour != HistoryFlavour::Links {
+            disk.insert(path, text);
+            self.expected.push((saved, disk));
+        }
+        Some(saved)
     }
 
     fn act(
@@ -234,7 +296,7 @@ impl RandomHistory {
                 let changes = w.link(state, &from, &to);
                 Some((format!("ln {from} {to}"), changes, disk))
             }
-            "link" => None,
+            "link" | "save" => None,
             "mkdir" => {
                 let path = free(&["d", "e", "p"], rng)?;
                 let changes = w.create(state, &path, None);
@@ -258,7 +320,8 @@ impl RandomHistory {
                 }
                 Some((format!("mvdir {from} {to}"), changes, disk))
             }
-            _ => Some(("nothing".into(), Vec::new(), disk)),
+            "noop" | "seal" => Some(("nothing".into(), Vec::new(), disk)),
+            _ => unreachable!("no step for {kind}"),
         }
     }
 }

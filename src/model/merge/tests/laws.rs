@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
+use super::history::{HistoryFlavour, RandomHistory, TextListing, WEIGHTS, disk_of};
 use super::world::{MergeTestWorld, name};
 use crate::base::id::{FileId, Oid};
 use crate::model::merge::join::join;
 use crate::model::merge::visible::{EntryRole, list, lookup};
 use crate::model::record::conflict;
-use crate::model::record::draft::list_entry;
 use crate::model::record::model::{FileKind, Record};
-use crate::model::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
+use crate::model::record::state::{
+    DISPLACED, MULTI_VERSION, NameEntry, RecordState, list_entry, read_list,
+};
 use crate::model::record::trie;
 use crate::model::record::trie::TrieEdit;
 
@@ -20,7 +21,7 @@ fn histories(default: u64) -> u64 {
     set.and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-/// Seeds of past failures.
+/// Seeds of past failures. Like [`DISPLACING_SEEDS`], they stand for histories without saves.
 const REGRESSION_SEEDS: [u64; 8] = [
     118_277, 121_332, 200_012, 200_829, 408_345, 425_895, 710_383, 718_973,
 ];
@@ -63,7 +64,8 @@ pub(super) fn for_all(
 ) {
     let flavour = flavour.into();
     for seed in seeds(count) {
-        let mut h = RandomHistory::random(seed, flavour);
+        let is_recorded = REGRESSION_SEEDS.contains(&seed) || DISPLACING_SEEDS.contains(&seed);
+        let mut h = RandomHistory::random(seed, flavour, !is_recorded);
         let all: BTreeSet<usize> = (0..h.world.heads.len()).collect();
         let mut sets = vec![h.world.maximal(&all)];
         for _ in 0..2 {
@@ -364,6 +366,21 @@ fn listings_have_unique_names() {
             }
         }
     });
+}
+
+#[test]
+fn random_histories_have_every_kind_of_step() {
+    for flavour in ALL {
+        let mut missing = BTreeSet::from(WEIGHTS.map(|(kind, _)| kind));
+        if flavour != HistoryFlavour::Links {
+            missing.remove("link");
+        }
+        for seed in 0..50 {
+            let history = RandomHistory::random(seed, flavour, true);
+            missing.retain(|kind| !history.taken.contains(kind));
+        }
+        assert!(missing.is_empty(), "{flavour:?} never has {missing:?}");
+    }
 }
 
 #[test]

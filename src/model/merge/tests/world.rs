@@ -342,7 +342,7 @@ impl MergeTestWorld {
     }
 
     /// Returns the changes that a mount commits for a save-by-rename; see `src/fs/save.rs`.
-    fn save(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
+    pub(super) fn save(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
         let tree = self.tree(state);
         let (new, old) = (&tree[from], &tree[to]);
         if !(intent::is_plain_file(new) && intent::is_plain_file(old)) {

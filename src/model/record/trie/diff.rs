@@ -1,5 +1,6 @@
 //! Multi-way trie diff. Subtrees identical in every trie are never loaded.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,30 +22,11 @@ enum TrieDiffPart<T: TrieEntry> {
     Leaf(Arc<TrieLeaf<T>>, Vec<(TrieKey, usize)>),
 }
 
-/// An entry id and the corresponding entry of every trie.
-pub type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
-
 /// Receives an entry id and the corresponding entry of every trie.
 type TrieDiffVisitor<'a, T> =
     dyn FnMut(<T as TrieEntry>::Id, &[Option<&T>]) -> RecordResult<()> + 'a;
 
-/// Returns the entries differing between the tries, in key order.
-///
-/// # Errors
-/// Fails if a trie cannot be read.
-pub fn differing<T: TrieEntry>(
-    src: RecordStore<'_>,
-    roots: &[Oid],
-) -> RecordResult<Vec<TrieDiffRow<T>>> {
-    let mut out = Vec::new();
-    visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
-        out.push((id, row.iter().map(|e| e.cloned()).collect()));
-        Ok(())
-    })?;
-    Ok(out)
-}
-
-/// Streaming form of [`differing`], for diffs as large as the volume.
+/// Calls `f` for the entries differing between the tries, in key order.
 ///
 /// # Errors
 /// Fails if a trie cannot be read or `f` fails.
@@ -117,11 +99,7 @@ fn split_by_digit<T: TrieEntry>(part: TrieDiffPart<T>, depth: usize) -> [TrieDif
     match part {
         TrieDiffPart::Empty | TrieDiffPart::Stored(_) => {}
         TrieDiffPart::Branch(b, used) => match b.skip.get(used) {
-            Some(d) => {
-                if let Some(slot) = out.get_mut(usize::from(*d)) {
-                    *slot = TrieDiffPart::Branch(b, used + 1);
-                }
-            }
+            Some(&d) => out[usize::from(d)] = TrieDiffPart::Branch(b, used + 1),
             None => {
                 for (slot, child) in out.iter_mut().zip(&b.children) {
                     *slot = child.map_or(TrieDiffPart::Empty, TrieDiffPart::Stored);
@@ -131,9 +109,7 @@ fn split_by_digit<T: TrieEntry>(part: TrieDiffPart<T>, depth: usize) -> [TrieDif
         TrieDiffPart::Leaf(entries, picked) => {
             let mut split: [Vec<(TrieKey, usize)>; 8] = Default::default();
             for (key, i) in picked {
-                if let Some(s) = split.get_mut(usize::from(key.digit(depth))) {
-                    s.push((key, i));
-                }
+                split[usize::from(key.digit(depth))].push((key, i));
             }
             for (slot, picked) in out.iter_mut().zip(split) {
                 if !picked.is_empty() {
@@ -169,15 +145,8 @@ fn compare<T: TrieEntry>(
             continue;
         };
         for (key, i) in picked {
-            let Some(id) = leaf.ids().get(*i) else {
-                continue;
-            };
-            let row = rows
-                .entry((*key, id))
-                .or_insert_with(|| vec![None; parts.len()]);
-            if let Some(slot) = row.get_mut(n) {
-                *slot = Some((leaf, *i));
-            }
+            let row = rows.entry((*key, &leaf.ids()[*i]));
+            row.or_insert_with(|| vec![None; parts.len()])[n] = Some((leaf, *i));
         }
     }
     rows.values().try_for_each(|row| emit_row(row, f))
@@ -203,11 +172,8 @@ fn aligned<T: TrieEntry>(parts: &[TrieDiffPart<T>]) -> Option<Vec<LeafSelection<
         picked.len() == of_first.len() && picked.iter().zip(of_first).all(ids)
     };
     // The entries must be strictly ascending.
-    let rises = |w: &[(TrieKey, usize)]| match w {
-        [a, b] => (a.0, first.ids().get(a.1)) < (b.0, first.ids().get(b.1)),
-        _ => true,
-    };
-    (out.iter().skip(1).all(same) && of_first.windows(2).all(rises)).then_some(out)
+    let order = of_first.iter().map(|(key, i)| (key, &first.ids()[*i]));
+    (out.iter().skip(1).all(same) && order.is_sorted_by(|a, b| a < b)).then_some(out)
 }
 
 /// Passes a row to `f` unless the entries are equal.
@@ -224,30 +190,17 @@ fn emit_row<T: TrieEntry>(
         return Ok(());
     }
     // Most heads share the same entry, so decode distinct encodings only once.
-    let (mut known, mut values) = (Vec::<&LeafEntryRef<'_, T>>::new(), Vec::<T>::new());
-    let mut at: Vec<Option<usize>> = Vec::with_capacity(row.len());
-    for cell in row {
-        let found = known.iter().position(|k| alike(k, cell));
-        let decoded = match (found, cell) {
-            (None, Some((leaf, i))) => leaf.entry(*i)?,
-            _ => None,
-        };
-        at.push(match decoded {
-            Some(value) => {
-                known.push(cell);
-                values.push(value);
-                Some(values.len() - 1)
-            }
-            None => found,
-        });
+    let first_alike = |cell| row.iter().position(|other| alike(other, cell));
+    let mut values: Vec<Option<Cow<'_, T>>> = Vec::with_capacity(row.len());
+    for (n, cell) in row.iter().enumerate() {
+        let first = cell.filter(|_| first_alike(cell) == Some(n));
+        values.push(first.map(|(leaf, i)| leaf.entry(i)).transpose()?);
     }
-    let row_of: Vec<Option<&T>> = at.iter().map(|n| values.get((*n)?)).collect();
+    let value_of = |cell| values[first_alike(cell)?].as_deref();
+    let row_of: Vec<Option<&T>> = row.iter().map(value_of).collect();
     if row_of.windows(2).all(|w| matches!(w, [a, b] if a == b)) {
         return Ok(());
     }
     let first = row.iter().flatten().next();
-    match first.and_then(|(leaf, i)| leaf.ids().get(*i)) {
-        Some(id) => f(id.clone(), &row_of),
-        None => Ok(()),
-    }
+    first.map_or(Ok(()), |(leaf, i)| f(leaf.ids()[*i].clone(), &row_of))
 }

@@ -26,17 +26,13 @@ struct KeyedTrieEdit<T: TrieEntry> {
 
 /// A subtree under modification. Untouched children remain links.
 enum MutableTrieNode<T: TrieEntry> {
+    Stored(TrieLink),
     Leaf(Vec<TrieLeafItem<T>>),
-    Branch {
-        skip: Vec<u8>,
-        children: MutableTrieChildren<T>,
-    },
+    /// The digits that all keys share, and a child for each following digit.
+    Branch(Vec<u8>, MutableTrieChildren<T>),
 }
 
-enum MutableTrieChild<T: TrieEntry> {
-    Stored(TrieLink),
-    Loaded(MutableTrieNode<T>),
-}
+type MutableTrieChildren<T> = [Option<Box<MutableTrieNode<T>>>; 8];
 
 /// Edits per batch. Bounds the number of nodes unpacked in memory.
 const BATCH_SIZE: usize = 1 << 14;
@@ -50,78 +46,47 @@ pub fn edit<T: TrieEntry>(
     mut root: Oid,
     edits: impl IntoIterator<Item = TrieEdit<T>>,
 ) -> RecordResult<Oid> {
-    let mut keyed: Vec<KeyedTrieEdit<T>> = edits
-        .into_iter()
-        .map(|e| {
-            let (id, entry) = match e {
-                TrieEdit::Put(entry) => (entry.id(), Some(entry)),
-                TrieEdit::Remove(id) => (id, None),
-            };
-            KeyedTrieEdit {
-                key: T::key(&id),
-                id,
-                entry,
-            }
-        })
-        .collect();
+    let with_key = |edit| {
+        let (id, entry) = match edit {
+            TrieEdit::<T>::Put(entry) => (entry.id(), Some(entry)),
+            TrieEdit::Remove(id) => (id, None),
+        };
+        let key = T::key(&id);
+        KeyedTrieEdit { key, id, entry }
+    };
+    let mut keyed: Vec<KeyedTrieEdit<T>> = edits.into_iter().map(with_key).collect();
     // The sort must be stable so the last edit of an id wins.
     keyed.sort_by(|a, b| (a.key, &a.id).cmp(&(b.key, &b.id)));
-    let mut rest = keyed.into_iter();
-    loop {
-        let part: Vec<KeyedTrieEdit<T>> = rest.by_ref().take(BATCH_SIZE).collect();
-        if part.is_empty() {
-            return Ok(root);
-        }
-        root = edit_sorted(src, root, &part)?;
+    for batch in keyed.chunks(BATCH_SIZE) {
+        let work = apply(
+            src,
+            unpack(load_root(src, root)?),
+            0,
+            &Vec::from_iter(batch),
+        )?;
+        root = store(src, work.unwrap_or(MutableTrieNode::Leaf(Vec::new())))?.id;
     }
-}
-
-fn edit_sorted<T: TrieEntry>(
-    src: RecordStore<'_>,
-    root: Oid,
-    keyed: &[KeyedTrieEdit<T>],
-) -> RecordResult<Oid> {
-    let work = unpack(load_root(src, root)?);
-    let keyed: Vec<&KeyedTrieEdit<T>> = keyed.iter().collect();
-    let work = apply(src, Some(work), 0, &keyed)?;
-    let link = match work {
-        Some(work) => store(src, work)?,
-        None => put_leaf::<T>(src, &[])?,
-    };
-    Ok(link.id)
+    Ok(root)
 }
 
 fn unpack<T: TrieEntry>(node: TrieNode<T>) -> MutableTrieNode<T> {
+    let stored = |link: Option<TrieLink>| link.map(MutableTrieNode::Stored).map(Box::new);
     match node {
         TrieNode::Leaf(leaf) => MutableTrieNode::Leaf(TrieLeafItem::all(&leaf)),
-        TrieNode::Branch(b) => MutableTrieNode::Branch {
-            skip: b.skip.clone(),
-            children: b
-                .children
-                .map(|k| k.map(|link| Box::new(MutableTrieChild::Stored(link)))),
-        },
+        TrieNode::Branch(b) => MutableTrieNode::Branch(b.skip.clone(), b.children.map(stored)),
     }
 }
 
 fn store<T: TrieEntry>(src: RecordStore<'_>, work: MutableTrieNode<T>) -> RecordResult<TrieLink> {
     match work {
+        MutableTrieNode::Stored(link) => Ok(link),
         MutableTrieNode::Leaf(entries) => put_leaf(src, &entries),
-        MutableTrieNode::Branch { skip, children } => {
-            let mut links = [None; 8];
-            for (slot, child) in links.iter_mut().zip(children) {
-                *slot = match child.map(|k| *k) {
-                    None => None,
-                    Some(MutableTrieChild::Stored(link)) => Some(link),
-                    Some(MutableTrieChild::Loaded(work)) => Some(store(src, work)?),
-                };
+        MutableTrieNode::Branch(skip, nodes) => {
+            let mut children = [None; 8];
+            for (link, node) in children.iter_mut().zip(nodes) {
+                *link = node.map(|node| store(src, *node)).transpose()?;
             }
-            put_branch::<T>(
-                src,
-                TrieBranch {
-                    skip,
-                    children: links,
-                },
-            )
+            put_branch::<T>(src, TrieBranch { skip, children })
         }
     }
 }
@@ -129,16 +94,14 @@ fn store<T: TrieEntry>(src: RecordStore<'_>, work: MutableTrieNode<T>) -> Record
 /// Applies edits to the subtree at `depth` digits. Returns `None` if the subtree becomes empty.
 fn apply<T: TrieEntry>(
     src: RecordStore<'_>,
-    work: Option<MutableTrieNode<T>>,
+    work: MutableTrieNode<T>,
     depth: usize,
     edits: &[&KeyedTrieEdit<T>],
 ) -> RecordResult<Option<MutableTrieNode<T>>> {
     let (skip, mut children) = match work {
-        None => return Ok(build(merge(Vec::new(), edits), depth)),
-        Some(MutableTrieNode::Leaf(entries)) => return Ok(build(merge(entries, edits), depth)),
-        Some(MutableTrieNode::Branch { skip, children }) => {
-            split_prefix(skip, children, depth, edits)
-        }
+        MutableTrieNode::Stored(_) => return apply(src, open(src, work, depth)?, depth, edits),
+        MutableTrieNode::Leaf(entries) => return Ok(build(merge(entries, edits), depth)),
+        MutableTrieNode::Branch(skip, children) => split_prefix(skip, children, depth, edits),
     };
     let at = depth + skip.len();
     // Edits outside the prefix can now only be removals of absent entries.
@@ -148,27 +111,16 @@ fn apply<T: TrieEntry>(
         .filter(|e| matching_digits(&skip, &e.key, depth) == skip.len())
         .collect();
     for group in edits.chunk_by(|a, b| a.key.digit(at) == b.key.digit(at)) {
-        let digit = group.first().map_or(0, |e| e.key.digit(at));
-        let Some(slot) = children.get_mut(usize::from(digit)) else {
-            continue;
-        };
-        let child = match slot.take().map(|k| *k) {
-            None => None,
-            Some(MutableTrieChild::Loaded(work)) => Some(work),
-            Some(MutableTrieChild::Stored(link)) => Some(unpack(load(src, link, at + 1)?)),
-        };
-        *slot = apply(src, child, at + 1, group)?.map(|w| Box::new(MutableTrieChild::Loaded(w)));
+        let slot = &mut children[usize::from(group[0].key.digit(at))];
+        let child = slot
+            .take()
+            .map_or(MutableTrieNode::Leaf(Vec::new()), |it| *it);
+        *slot = apply(src, child, at + 1, group)?.map(Box::new);
     }
     if edits.iter().any(|e| e.entry.is_none()) {
         return shrink(src, skip, children, depth);
     }
-    Ok(Some(MutableTrieNode::Branch { skip, children }))
-}
-
-type MutableTrieChildren<T> = [Option<Box<MutableTrieChild<T>>>; 8];
-
-fn no_children<T: TrieEntry>() -> MutableTrieChildren<T> {
-    std::array::from_fn(|_| None)
+    Ok(Some(MutableTrieNode::Branch(skip, children)))
 }
 
 /// Counts the leading digits of `skip` matching `key` from `depth`.
@@ -197,15 +149,8 @@ fn split_prefix<T: TrieEntry>(
         return (skip, children);
     }
     let digit = usize::from(below.remove(0));
-    let mut above = no_children();
-    if let Some(slot) = above.get_mut(digit) {
-        *slot = Some(Box::new(MutableTrieChild::Loaded(
-            MutableTrieNode::Branch {
-                skip: below,
-                children,
-            },
-        )));
-    }
+    let mut above = MutableTrieChildren::<T>::default();
+    above[digit] = Some(Box::new(MutableTrieNode::Branch(below, children)));
     (skip, above)
 }
 
@@ -244,55 +189,43 @@ fn build<T: TrieEntry>(
     let shared = first.common_digits(&last, depth);
     let at = depth + shared;
     if entries.len() <= LEAF_MAX || at >= DIGITS {
-        return Some(MutableTrieNode::Leaf(
-            entries.into_iter().map(|(_, e)| e).collect(),
-        ));
+        let items = entries.into_iter().map(|(_, e)| e);
+        return Some(MutableTrieNode::Leaf(items.collect()));
     }
     let skip = (depth..at).map(|i| first.digit(i)).collect();
     let mut groups: [Vec<(TrieKey, TrieLeafItem<T>)>; 8] = std::array::from_fn(|_| Vec::new());
     for e in entries {
-        if let Some(group) = groups.get_mut(usize::from(e.0.digit(at))) {
-            group.push(e);
-        }
+        groups[usize::from(e.0.digit(at))].push(e);
     }
-    let children = groups.map(|g| build(g, at + 1).map(|w| Box::new(MutableTrieChild::Loaded(w))));
-    Some(MutableTrieNode::Branch { skip, children })
+    let children = groups.map(|g| build(g, at + 1).map(Box::new));
+    Some(MutableTrieNode::Branch(skip, children))
 }
 
 /// Restores the canonical form of a branch after removals.
 fn shrink<T: TrieEntry>(
     src: RecordStore<'_>,
-    mut skip: Vec<u8>,
+    skip: Vec<u8>,
     mut children: MutableTrieChildren<T>,
     depth: usize,
 ) -> RecordResult<Option<MutableTrieNode<T>>> {
     let at = depth + skip.len();
-    let mut live = (0_u8..8).filter(|d| children.get(usize::from(*d)).is_some_and(Option::is_some));
-    let (first, second) = (live.next(), live.next());
-    let Some(digit) = first else { return Ok(None) };
     // A single child replaces the branch.
-    if second.is_none() {
-        let Some(child) = children.get_mut(usize::from(digit)).and_then(Option::take) else {
+    if children.iter().flatten().count() < 2 {
+        let Some((digit, child)) = (0..).zip(children).find_map(|(d, it)| Some((d, it?))) else {
             return Ok(None);
         };
-        return Ok(Some(match open(src, *child, at + 1)? {
-            MutableTrieNode::Leaf(entries) => MutableTrieNode::Leaf(entries),
-            MutableTrieNode::Branch {
-                skip: below,
-                children,
-            } => {
-                skip.push(digit);
-                skip.extend(below);
-                MutableTrieNode::Branch { skip, children }
-            }
-        }));
+        let mut child = open(src, *child, at + 1)?;
+        if let MutableTrieNode::Branch(below, _) = &mut child {
+            *below = [&skip[..], &[digit], below].concat();
+        }
+        return Ok(Some(child));
     }
-    let is_branch = |child: &MutableTrieChild<T>| match child {
-        MutableTrieChild::Stored(link) => link.is_tree,
-        MutableTrieChild::Loaded(work) => matches!(work, MutableTrieNode::Branch { .. }),
+    let is_branch = |child: &MutableTrieNode<T>| match child {
+        MutableTrieNode::Stored(link) => link.is_tree,
+        work => matches!(work, MutableTrieNode::Branch(..)),
     };
     if children.iter().flatten().any(|k| is_branch(k)) {
-        return Ok(Some(MutableTrieNode::Branch { skip, children }));
+        return Ok(Some(MutableTrieNode::Branch(skip, children)));
     }
     // The children (at most eight) are leaves. Collapse the branch if the entries fit in a single
     // leaf.
@@ -305,21 +238,22 @@ fn shrink<T: TrieEntry>(
         {
             all.extend(entries.iter().cloned());
         }
-        *slot = Some(Box::new(MutableTrieChild::Loaded(opened)));
+        *slot = Some(Box::new(opened));
     }
     if all.len() <= LEAF_MAX {
         return Ok(Some(MutableTrieNode::Leaf(all)));
     }
-    Ok(Some(MutableTrieNode::Branch { skip, children }))
+    Ok(Some(MutableTrieNode::Branch(skip, children)))
 }
 
+/// Loads a node that is still a link.
 fn open<T: TrieEntry>(
     src: RecordStore<'_>,
-    child: MutableTrieChild<T>,
+    node: MutableTrieNode<T>,
     depth: usize,
 ) -> RecordResult<MutableTrieNode<T>> {
-    match child {
-        MutableTrieChild::Loaded(work) => Ok(work),
-        MutableTrieChild::Stored(link) => Ok(unpack(load(src, link, depth)?)),
+    match node {
+        MutableTrieNode::Stored(link) => Ok(unpack(load(src, link, depth)?)),
+        loaded => Ok(loaded),
     }
 }

@@ -23,11 +23,8 @@ impl TrieKey {
     /// Returns the key of a name: a zero bit, the directory id, then 63 bits of the name's hash.
     #[must_use]
     pub fn of_name(parent: FileId, name: &EntryName) -> Self {
-        let hash = blake3::hash(name.as_bytes());
         let mut head = [0; 8];
-        for (to, from) in head.iter_mut().zip(hash.as_bytes()) {
-            *to = *from;
-        }
+        head.copy_from_slice(&blake3::hash(name.as_bytes()).as_bytes()[..8]);
         Self::with_tail(parent, u64::from_be_bytes(head) >> 1)
     }
 

@@ -4,6 +4,7 @@
 //! Invariant: parsing finds the id and byte range of every entry or rejects the leaf. Entry
 //! contents are validated only when decoded.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use crate::model::record::trie::{LEAF_VERSION, TrieEntry};
 use crate::model::record::{RecordError, RecordResult};
 
 /// An encoded leaf with an index of the entries.
+#[derive(Debug)]
 pub struct TrieLeaf<T: TrieEntry> {
     oid: Oid,
     data: Arc<Vec<u8>>,
@@ -20,14 +22,6 @@ pub struct TrieLeaf<T: TrieEntry> {
     ids: Vec<T::Id>,
     /// Start offsets of the entries, followed by the end offset.
     bounds: Vec<usize>,
-}
-
-impl<T: TrieEntry> std::fmt::Debug for TrieLeaf<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TrieLeaf")
-            .field("of", &self.oid)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<T: TrieEntry> TrieLeaf<T> {
@@ -42,10 +36,8 @@ impl<T: TrieEntry> TrieLeaf<T> {
             postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
         // A forged count must not cause a large allocation.
         let capacity = count.min(rest.len());
-        let (mut ids, mut bounds) = (
-            Vec::with_capacity(capacity),
-            Vec::with_capacity(capacity + 1),
-        );
+        let mut ids = Vec::with_capacity(capacity);
+        let mut bounds = Vec::with_capacity(capacity + 1);
         bounds.push(data.len() - rest.len());
         for _ in 0..count {
             let (id, len) = T::scan(rest).ok_or_else(|| bad("its entries do not parse"))?;
@@ -77,38 +69,21 @@ impl<T: TrieEntry> TrieLeaf<T> {
         self.data.len() + self.ids.len() * each + size_of::<Self>() + super::NODE_BYTES
     }
 
-    /// Returns the id of entry `i`. The index must be in range.
-    fn id(&self, i: usize) -> &T::Id {
-        &self.ids[i]
-    }
-
-    /// Returns the encoding of entry `i`.
+    /// Returns the encoding of entry `i`. The index must be in range.
     pub(crate) fn bytes(&self, i: usize) -> &[u8] {
-        let from = self.bounds.get(i).copied().unwrap_or(usize::MAX);
-        let to = self.bounds.get(i + 1).copied().unwrap_or(usize::MAX);
-        self.data.get(from..to).unwrap_or_default()
+        &self.data[self.bounds[i]..self.bounds[i + 1]]
     }
 
-    /// Decodes entry `i` and calls `f` with the result.
-    pub(crate) fn with_entry(&self, i: usize, f: &mut dyn FnMut(&T)) -> RecordResult<()> {
-        let id = self.ids.get(i);
-        id.map_or(Ok(()), |id| T::with_decoded(id, self.bytes(i), f))
+    /// Decodes entry `i`. The index must be in range.
+    pub(crate) fn entry(&self, i: usize) -> RecordResult<Cow<'_, T>> {
+        T::decode(&self.ids[i], self.bytes(i))
             .map_err(|e| RecordError::malformed(self.oid, "a trie leaf", e.to_string()))
-    }
-
-    /// Decodes entry `i`.
-    pub(crate) fn entry(&self, i: usize) -> RecordResult<Option<T>> {
-        let mut found = None;
-        self.with_entry(i, &mut |e| found = Some(e.clone()))?;
-        Ok(found)
     }
 
     /// Looks up an entry by id.
     pub(crate) fn find(&self, id: &T::Id) -> RecordResult<Option<T>> {
-        match self.ids.iter().rposition(|i| i == id) {
-            Some(i) => self.entry(i),
-            None => Ok(None),
-        }
+        let at = self.ids.iter().rposition(|i| i == id);
+        at.map(|i| self.entry(i).map(Cow::into_owned)).transpose()
     }
 }
 
@@ -130,7 +105,7 @@ impl<T: TrieEntry> TrieLeafItem<T> {
 
     pub(crate) fn trie_key(&self) -> TrieKey {
         match self {
-            Self::Kept(leaf, i) => T::key(leaf.id(*i)),
+            Self::Kept(leaf, i) => T::key(&leaf.ids[*i]),
             Self::New(e) => e.trie_key(),
         }
     }
@@ -138,7 +113,7 @@ impl<T: TrieEntry> TrieLeafItem<T> {
     /// Compares the item's id with `id`.
     pub(crate) fn cmp_id(&self, id: &T::Id) -> Ordering {
         match self {
-            Self::Kept(leaf, i) => leaf.id(*i).cmp(id),
+            Self::Kept(leaf, i) => leaf.ids[*i].cmp(id),
             Self::New(e) => e.id().cmp(id),
         }
     }
@@ -146,16 +121,15 @@ impl<T: TrieEntry> TrieLeafItem<T> {
 
 /// Encodes `items` as a leaf.
 pub(crate) fn encode<T: TrieEntry>(items: &[TrieLeafItem<T>]) -> RecordResult<Vec<u8>> {
-    let mut data = vec![LEAF_VERSION];
-    data = postcard::to_extend(&items.len(), data).map_err(RecordError::Encode)?;
+    let mut data =
+        postcard::to_extend(&items.len(), vec![LEAF_VERSION]).map_err(RecordError::Encode)?;
     for item in items {
-        data = match item {
-            TrieLeafItem::Kept(leaf, i) => {
-                data.extend_from_slice(leaf.bytes(*i));
-                data
+        match item {
+            TrieLeafItem::Kept(leaf, i) => data.extend_from_slice(leaf.bytes(*i)),
+            TrieLeafItem::New(e) => {
+                data = postcard::to_extend(e, data).map_err(RecordError::Encode)?
             }
-            TrieLeafItem::New(e) => postcard::to_extend(e, data).map_err(RecordError::Encode)?,
-        };
+        }
     }
     Ok(data)
 }

@@ -6,15 +6,31 @@ use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 
-use super::{TrieEdit, TrieNode, differing, edit, empty, get, load_root, visit};
+use super::{TrieEdit, TrieEntry, TrieNode, edit, empty, get, load_root, visit, visit_differing};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::model::Record;
 use crate::model::record::state::{NameEntry, RecordState};
 use crate::model::record::trie::key::TrieKey;
-use crate::model::record::{RecordStore, refs};
+use crate::model::record::{RecordResult, RecordStore, refs};
 use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+
+/// An entry id and the corresponding entry of every trie.
+type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
+
+/// Returns the entries differing between the tries, in key order.
+pub(crate) fn differing<T: TrieEntry>(
+    src: RecordStore<'_>,
+    roots: &[Oid],
+) -> RecordResult<Vec<TrieDiffRow<T>>> {
+    let mut out = Vec::new();
+    visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
+        out.push((id, row.iter().map(|e| e.cloned()).collect()));
+        Ok(())
+    })?;
+    Ok(out)
+}
 
 fn record(branch: u64, n: u64, mode: u32) -> Record {
     let mut r = Record::new(FileId { branch, n });
