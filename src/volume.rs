@@ -109,7 +109,7 @@ use warnings::VolumeWarnings;
 use writer::CommitWriter;
 
 pub use crate::base::ref_update::RequestedRefUpdate;
-pub use apply_changes::ChangeRequest;
+pub use apply_changes::{ChangeMaker, ChangeRequest};
 pub use export::CloneFilter;
 pub use ignore::LocalEntry;
 pub use level_wait::LevelWaiter;
@@ -187,9 +187,15 @@ pub enum VolumeStart {
 enum WorkerRequest {
     Wake,
     AdmitHeads(Vec<Oid>, SyncSender<VolumeResult<()>>),
-    Run(apply_changes::WorkerJob),
+    Run(Box<dyn FnOnce(&mut worker::VolumeWorker<'_>) + Send>),
 
     Stop(SyncSender<VolumeResult<()>>),
+}
+
+impl WorkerRequest {
+    fn run(job: impl FnOnce(&mut worker::VolumeWorker<'_>) + Send + 'static) -> Self {
+        Self::Run(Box::new(job))
+    }
 }
 
 /// A replicated tree as stored and served by the local node. See the module documentation.
@@ -203,7 +209,6 @@ pub struct Volume {
     pushes: PushReceiver,
     local: local::LocalTree,
     ref_files: Arc<RefFiles>,
-    warnings: Arc<VolumeWarnings>,
     work: SyncSender<WorkerRequest>,
     /// Set while a wake-up is in the worker's queue.
     woken: AtomicBool,
@@ -266,7 +271,7 @@ impl Volume {
         let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;
         let table = InodeTable::new(view, BranchCounters::begin(random));
         let (journal, table) = (Arc::new(journal), Arc::new(Mutex::new(table)));
-        let warnings = Arc::new(VolumeWarnings::new(name.clone()));
+
         let store = VolumeStore::new(
             dir,
             name,
@@ -284,11 +289,7 @@ impl Volume {
             export.clone(),
             on_change,
         ));
-        let ref_files = Arc::new(RefFiles::new(
-            store.clone(),
-            remover.clone(),
-            warnings.clone(),
-        ));
+        let ref_files = Arc::new(RefFiles::new(store.clone(), remover.clone()));
         let pushes = PushReceiver::new(
             store.clone(),
             export.clone(),
@@ -305,7 +306,6 @@ impl Volume {
             pushes,
             local: local::LocalTree::open(dir.join("local"), start == VolumeStart::TakeOver)?,
             ref_files,
-            warnings,
             blobs: blobs::BlobCache::new(&dir.join("cache"))?,
             large: large::LargeFileState::new(large_above),
             retained: retained::RetainedFileLog::open(dir.join("away"))?,
@@ -413,7 +413,7 @@ impl Volume {
     /// Returns the warnings for `cellfs status`.
     #[must_use]
     pub fn warnings(&self) -> &VolumeWarnings {
-        &self.warnings
+        &self.store.warnings
     }
 
     /// Returns the times of the commits, including all commits of the current view.
@@ -447,13 +447,11 @@ impl Volume {
     ) -> VolumeResult<u64> {
         self.require_commits()?;
         let submodules = table.add_submodule_changes(self.source(&table.view), &mut patches)?;
-        let changes: Vec<_> = patches
-            .iter()
-            .filter_map(|p| match p {
-                JournalPatch::Meta(c) => Some(c.clone()),
-                _ => None,
-            })
-            .collect();
+        let changes = patches.iter().filter_map(|p| match p {
+            JournalPatch::Meta(c) => Some(c.clone()),
+            _ => None,
+        });
+        let changes: Vec<_> = changes.collect();
         self.journal_derived_blobs(table, &changes)?;
         patches.extend(Self::unbind_deleted(table, &changes));
         let n = self.journal.append(&JournalEntry::Op(patches))?;
@@ -498,13 +496,11 @@ impl Volume {
         }
     }
 
-    fn call_worker<T>(
-        &self,
-        make: impl FnOnce(SyncSender<VolumeResult<T>>) -> WorkerRequest,
-    ) -> VolumeResult<T> {
+    /// Queues the request that `make` builds around a reply channel, and waits for the reply.
+    fn call_worker<T>(&self, make: impl FnOnce(SyncSender<T>) -> WorkerRequest) -> VolumeResult<T> {
         let (tx, rx) = sync_channel(1);
         self.work.send(make(tx)).map_err(|_| VolumeError::Stopped)?;
-        rx.recv().map_err(|_| VolumeError::Stopped)?
+        rx.recv().map_err(|_| VolumeError::Stopped)
     }
 
     /// Admits heads whose closure is durable locally. Returns once the view includes the heads.
@@ -512,7 +508,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store error, leaving the view unchanged.
     pub fn admit(&self, heads: Vec<Oid>) -> VolumeResult<()> {
-        self.call_worker(|tx| WorkerRequest::AdmitHeads(heads, tx))
+        self.call_worker(|tx| WorkerRequest::AdmitHeads(heads, tx))?
     }
 
     /// Creates a cover commit (an empty local commit on top of the view) if any of `heads` is in
@@ -544,7 +540,7 @@ impl Volume {
     /// # Errors
     /// See [`Volume::flush_all`]. Uncommitted changes remain in the journal.
     pub fn stop(&self) -> VolumeResult<()> {
-        let done = self.call_worker(WorkerRequest::Stop);
+        let done = self.call_worker(WorkerRequest::Stop).and_then(|done| done);
         let handle = lock(&self.worker).take();
         if let Some(h) = handle
             && h.join().is_err()

@@ -1,16 +1,65 @@
-//! Finds the record commit that a dot names, by walking back from the heads.
+//! Finds record commits by walking back from the heads.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::Hash;
 use std::sync::{Arc, OnceLock};
 
 use super::view::HeadInfo;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::model::record::RecordResult;
-use crate::model::record::commit;
+use crate::model::record::commit::{self, RecordCommit};
 use crate::model::record::draft::DotResolver;
 use crate::model::record::removal::HistoryRemovals;
 use crate::storage::git::objects::ObjectStore;
+
+/// Finds record commits by a key, newest commits first. The search keeps its progress, so that
+/// repeated queries walk past every commit at most once.
+#[derive(Debug)]
+pub(super) struct RecordFinder<K> {
+    found: HashMap<K, Oid>,
+    visited: HashSet<Oid>,
+    queue: VecDeque<Oid>,
+}
+
+impl<K> Default for RecordFinder<K> {
+    fn default() -> Self {
+        Self {
+            found: HashMap::new(),
+            visited: HashSet::new(),
+            queue: VecDeque::new(),
+        }
+    }
+}
+
+impl<K: Eq + Hash> RecordFinder<K> {
+    /// Extends the search to the history of `heads`.
+    pub(super) fn add_heads(&mut self, heads: &[HeadInfo]) {
+        self.enqueue(heads.iter().map(|head| head.id));
+    }
+
+    fn enqueue(&mut self, ids: impl Iterator<Item = Oid>) {
+        self.queue.extend(ids.filter(|id| self.visited.insert(*id)));
+    }
+
+    /// Returns the commit with `key`. Every call must pass the same `key_of`.
+    pub(super) fn find(
+        &mut self,
+        objects: &dyn ObjectStore,
+        key: K,
+        key_of: fn(&RecordCommit) -> Option<K>,
+    ) -> RecordResult<Option<RecordCommit>> {
+        while !self.found.contains_key(&key)
+            && let Some(id) = self.queue.pop_front()
+        {
+            let record = commit::decode(objects, &id)?;
+            self.found.extend(key_of(&record).map(|key| (key, id)));
+            self.enqueue(record.frontier.into_iter());
+        }
+        let found = self.found.get(&key);
+        found.map(|id| commit::decode(objects, id)).transpose()
+    }
+}
 
 /// Resolves dots in the history of a set of heads. A linear walk suffices, because a merge asks
 /// only to restore a value that no current record asserts.

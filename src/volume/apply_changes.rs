@@ -2,7 +2,7 @@
 
 use super::chain::{self, CommitContext, CommitRequest};
 use super::view::View;
-use super::worker::VolumeWorker;
+use super::worker::{VolumeWorker, reply_to};
 use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::clock;
@@ -10,15 +10,8 @@ use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::model::merge::view::TOKEN_TRAILER;
 use crate::model::record::change::RecordChange;
-use crate::storage::git::gc;
-use crate::storage::git::gc::RepoSize;
+use crate::storage::git::gc::{self, RepoSize};
 use crate::storage::git::objects::MemoryStore;
-use std::sync::mpsc::sync_channel;
-
-use super::error::VolumeError;
-
-/// A closure to run on the volume's worker thread.
-pub(super) type WorkerJob = Box<dyn FnOnce(&mut VolumeWorker<'_>) + Send>;
 
 /// Changes to commit, with the commit message and a result for the caller.
 #[derive(Debug)]
@@ -31,29 +24,34 @@ pub struct ChangeRequest<T> {
     pub output: T,
 }
 
+/// Computes a [`ChangeRequest`] from the view. May add objects to the stage and allocate file ids.
+pub trait ChangeMaker<T, E>:
+    FnOnce(&View, &MemoryStore, &mut dyn FnMut() -> FileId) -> Result<ChangeRequest<T>, E>
+{
+}
+
+impl<T, E, F> ChangeMaker<T, E> for F where
+    F: FnOnce(&View, &MemoryStore, &mut dyn FnMut() -> FileId) -> Result<ChangeRequest<T>, E>
+{
+}
+
 impl Volume {
     /// Commits closed files, then commits the changes that `make` computes from the view.
     ///
-    /// `make` may add objects to the given stage and allocate file ids. Returns the request's
-    /// output and the content commit, or `None` for the commit if nothing changes.
+    /// Returns the request's output and the content commit, or `None` for the commit if nothing
+    /// changes.
     ///
     /// # Errors
     /// Fails on an object store or journal error, without applying any change. The inner error
     /// comes from `make`.
     pub fn apply_changes<T: Send + 'static, E: Send + 'static>(
         &self,
-        make: impl FnOnce(
-            &View,
-            &MemoryStore,
-            &mut dyn FnMut() -> FileId,
-        ) -> Result<ChangeRequest<T>, E>
-        + Send
-        + 'static,
+        make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         self.lock().end_waits_for_client(&VolumePath::default());
         let done = self.run_on_worker(move |w| {
             w.commit(false)?;
-            w.commit_changes(None, &MemoryStore::over(w.volume.view().stage), make)
+            w.commit_changes(None, make)
         })?;
         // The caller is likely to read the mount next, and must see the changes.
         self.wait_for_invalidations();
@@ -108,51 +106,20 @@ impl Volume {
         &self,
         work: impl FnOnce(&mut VolumeWorker<'_>) -> T + Send + 'static,
     ) -> VolumeResult<T> {
-        let (tx, rx) = sync_channel(1);
-        self.queue_on_worker(move |w| {
-            if tx.try_send(work(w)).is_err() {
-                tracing::debug!("dropping a job's result: the caller stopped waiting");
-            }
-        })?;
-        rx.recv().map_err(|_| VolumeError::Stopped)
-    }
-
-    /// Queues `work` for the worker thread without waiting for the result.
-    pub(super) fn queue_on_worker(
-        &self,
-        work: impl FnOnce(&mut VolumeWorker<'_>) + Send + 'static,
-    ) -> VolumeResult<()> {
-        let job: WorkerJob = Box::new(work);
-        let sent = self.work.send(WorkerRequest::Run(job));
-        sent.map_err(|_| VolumeError::Stopped)
-    }
-
-    /// Like [`Self::queue_on_worker`], but drops `work` if the queue is full.
-    pub(super) fn try_queue_on_worker(
-        &self,
-        work: impl FnOnce(&mut VolumeWorker<'_>) + Send + 'static,
-    ) {
-        let job = WorkerRequest::Run(Box::new(work));
-        if self.work.try_send(job).is_err() {
-            tracing::debug!("dropping an optional job: the worker is busy or has stopped");
-        }
+        self.call_worker(|reply| WorkerRequest::run(move |w| reply_to(&reply, work(w))))
     }
 }
 
 impl VolumeWorker<'_> {
-    /// Commits the changes that `make` computes. `stage` must lie over the stage of the view.
+    /// Commits the changes that `make` computes.
     pub(super) fn commit_changes<T, E>(
         &mut self,
         token_name: Option<String>,
-        stage: &MemoryStore,
-        make: impl FnOnce(
-            &View,
-            &MemoryStore,
-            &mut dyn FnMut() -> FileId,
-        ) -> Result<ChangeRequest<T>, E>,
+        make: impl ChangeMaker<T, E>,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         let v = self.volume;
         let base = v.view();
+        let stage = &base.new_stage();
         let mut made = match make(&base, stage, &mut || v.lock().allocate_file_id()) {
             Ok(made) => made,
             Err(e) => return Ok(Err(e)),

@@ -15,8 +15,7 @@ use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::text_file;
 use crate::model::merge_drivers::attributes::FILE_NAME;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::TreeEntry;
+use crate::model::record::git_tree::{self, TreeEntry};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 const CLONE_RULES_FILE: &str = ".gitignore";

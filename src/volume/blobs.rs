@@ -37,7 +37,7 @@ const CACHED_BYTES_MAX: u64 = 8 << 30;
 pub(crate) const OVERLAYS_KEPT_MAX: usize = 32;
 pub(crate) const OVERLAY_KEPT: Duration = Duration::from_secs(5);
 /// Number of blobs of up to `LARGE_BYTES` cached in memory: at most 32 MiB in total.
-const MEMORY_MAX: usize = 32;
+const MEMORY_MAX: NonZeroUsize = NonZeroUsize::new(32).expect("not zero");
 
 /// How much of a large file is read at a time.
 const READ_BYTES: u32 = 1 << 20;
@@ -66,18 +66,23 @@ impl BlobCache {
         for e in fs::read_dir(dir)? {
             fs::remove_file(e?.path())?;
         }
-        let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
+
         Ok(Self {
             dir: dir.to_owned(),
-            open: Mutex::new(LruCache::new(n(cache_capacity(OPEN_MAX)))),
-            memory: Mutex::new(LruCache::new(n(MEMORY_MAX))),
+            open: Mutex::new(descriptor_cache(OPEN_MAX)),
+            memory: Mutex::new(LruCache::new(MEMORY_MAX)),
             overlays: Mutex::default(),
             orphans: Mutex::default(),
         })
     }
 }
 
-fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
+/// Returns a cache for up to `wanted` open files, or fewer if descriptors are scarce.
+pub(super) fn descriptor_cache<T>(wanted: usize) -> LruCache<Oid, T> {
+    LruCache::new(NonZeroUsize::new(cache_capacity(wanted)).unwrap_or(NonZeroUsize::MIN))
+}
+
+pub(super) fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
     let at = usize::try_from(at).unwrap_or(usize::MAX).min(bytes.len());
     let end = at.saturating_add(len as usize).min(bytes.len());
     bytes.get(at..end).unwrap_or_default().to_vec()
@@ -123,19 +128,12 @@ impl Volume {
                 read_at(&*self.open_cache_file(id)?, at, want)
             }
             InodeContent::Blob { id, .. } => {
-                let kept = {
-                    let mut m = lock(&self.blobs.memory);
-                    m.get(id).cloned()
-                };
-                let bytes = match kept {
-                    Some(b) => b,
-                    None => {
-                        let b = self.repo.get(id, ObjectKind::Blob)?;
-                        let mut m = lock(&self.blobs.memory);
-                        m.put(*id, b.clone());
-                        b
-                    }
-                };
+                let cached = lock(&self.blobs.memory).get(id).cloned();
+                if let Some(bytes) = cached {
+                    return Ok(copy_range(&bytes, at, len));
+                }
+                let bytes = self.repo.get(id, ObjectKind::Blob)?;
+                lock(&self.blobs.memory).put(*id, bytes.clone());
                 Ok(copy_range(&bytes, at, len))
             }
         }
@@ -186,12 +184,8 @@ impl Volume {
         len: u64,
     ) -> VolumeResult<Arc<File>> {
         let f = Arc::new(File::open(path)?);
-        let mut gone: Vec<Oid> = Vec::new();
-        if let Some((old, _)) = all.push(id, (f.clone(), len))
-            && old != id
-        {
-            gone.push(old);
-        }
+        let pushed_out = all.push(id, (f.clone(), len)).map(|(old, _)| old);
+        let mut gone = Vec::from_iter(pushed_out.filter(|old| *old != id));
         let mut sum: u64 = all.iter().map(|(_, (_, len))| len).sum();
         while sum > CACHED_BYTES_MAX
             && all.len() > 1
@@ -228,10 +222,9 @@ impl Volume {
         self.open_cache_file(id)?;
         let from = self.blobs.dir.join(id.to_string());
         let number = self.next_overlay_number();
-        let moved = {
-            let mut all = self.lock_cache_files();
-            all.pop(id).is_some() && fs::rename(&from, self.overlay_path(number)).is_ok()
-        };
+        let mut all = self.lock_cache_files();
+        let moved = all.pop(id).is_some() && fs::rename(&from, self.overlay_path(number)).is_ok();
+        drop(all);
         if !moved {
             // A concurrent caller took the cache file first.
             let bytes = self.repo.get(id, ObjectKind::Blob)?;
@@ -311,7 +304,7 @@ impl Volume {
         self.read(data, 0, u32::MAX)
     }
 
-    fn overlay_path(&self, number: u64) -> PathBuf {
+    pub(super) fn overlay_path(&self, number: u64) -> PathBuf {
         self.overlay_dir().join(number.to_string())
     }
 
@@ -373,13 +366,9 @@ impl Volume {
         let Some(i) = table.inodes.get_mut(&ino) else {
             return;
         };
-        let InodeContent::Overlay(s) = &i.data else {
+        let Some(s) = i.data.overlay().filter(|s| !s.has_reservation()).cloned() else {
             return;
         };
-        if s.has_reservation() {
-            return;
-        }
-        let s = s.clone();
         let (id, len) = (i.shown.blob, s.len());
         let chunked = i.shown.kind == FileKind::Large;
         if chunked && !s.is_frozen() {
@@ -392,8 +381,7 @@ impl Volume {
         }
         if !self.repo.has(&id).unwrap_or(false) {
             // The blob is a merge result and exists only in the view's stage.
-            let staged = table.view.stage.staged(&id);
-            if let (Some(o), Some(i)) = (staged, table.inodes.get_mut(&ino)) {
+            if let Some(o) = table.view.stage.staged(&id) {
                 i.data = InodeContent::Memory(o.data);
             }
             return;

@@ -9,26 +9,21 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::derive;
-use super::error::VolumeError;
 use super::view::{HeadInfo, View};
-use super::{AuthorIdentity, VolumeResult};
+use super::{AuthorIdentity, VolumeResult, derive};
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::{INLINE_PACK_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::base::stamp::Stamp;
 use crate::model::merge::{project, view as merge_view};
-use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::change;
-use crate::model::record::change::RecordChange;
-use crate::model::record::commit as record_commit;
+use crate::model::record::change::{self, RecordChange};
 use crate::model::record::commit::UnrecordedCommit;
 use crate::model::record::model::FileKind;
 use crate::model::record::state::RecordState;
+use crate::model::record::{RecordStore, commit as record_commit};
 use crate::storage::chunk::manifest;
-use crate::storage::git::closure;
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use crate::storage::git::pack;
+use crate::storage::git::{closure, pack};
 use crate::storage::journal::{HeadRecord, JournalEntry};
 use crate::volume::ancestry::HeadAncestry;
 
@@ -146,13 +141,76 @@ impl PreparedCommit {
         }
     }
 
-    /// Writes a content commit with the commit's tree on `parents`.
+    /// Applies changes of files to a commit on `base`, and updates the commit's tree.
+    pub(super) fn apply(
+        &mut self,
+        context: &CommitContext<'_>,
+        base: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+    ) -> VolumeResult<()> {
+        let before = self.state;
+        self.apply_to_state(context, base, stage, changes)?;
+        let src = context.source(stage);
+        self.tree = project::project(src, Some((&before, self.tree)), &self.state)?;
+        Ok(())
+    }
+
+    /// Like [`Self::apply`], but leaves the tree as it is. This suits changes of refs.
+    pub(super) fn apply_to_state(
+        &mut self,
+        context: &CommitContext<'_>,
+        base: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+    ) -> VolumeResult<()> {
+        let src = context.source(stage);
+        let dots = HeadAncestry::new(context.objects.clone(), &base.heads);
+        self.state = change::apply(src, &dots, &self.state, self.stamp, changes)?;
+        Ok(())
+    }
+
+    /// Adds a keep-commit for the blobs of `changes` that the content tree does not reference,
+    /// because the tree has a merge result or a git-lfs pointer instead. Later merges and reads
+    /// need the blobs.
+    pub(super) fn keep_blobs(
+        &mut self,
+        base: &View,
+        stage: &MemoryStore,
+        changes: &[RecordChange],
+    ) -> VolumeResult<()> {
+        // A submodule's commit is in another repository.
+        let is_stored = |c: &&RecordChange| c.kind() != Some(FileKind::Gitlink);
+        let stored = changes.iter().filter(is_stored);
+        let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
+        blobs.retain(|b| !b.is_null());
+        if let (Some(content), false) = (self.content, blobs.is_empty()) {
+            let (_, named) = collect_unwritten(stage, &base.stage, vec![content])?;
+            blobs.retain(|b| !named.contains(b));
+        }
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        let large = changes.iter().filter(|c| c.kind() == Some(FileKind::Large));
+        let mut tops = BTreeSet::new();
+        for head in large.filter_map(RecordChange::blob) {
+            let head = stage.get(&head, ObjectKind::Blob)?;
+            // An invalid manifest head references no objects.
+            tops.extend(manifest::parse_head(&head).ok().map(|h| h.top));
+        }
+        self.keep_commit = Some(record_commit::keep_alive(stage, blobs, tops, self.stamp)?);
+        Ok(())
+    }
+
+    /// Writes a content commit with the commit's tree on `parents`. Its header names the files that
+    /// `changes` place.
     pub(super) fn write_content(
         &mut self,
         context: &CommitContext<'_>,
         stage: &MemoryStore,
         parents: Vec<Oid>,
         message: &str,
+        changes: &[RecordChange],
     ) -> VolumeResult<()> {
         let new = merge_view::NewContentCommit {
             tree: self.tree,
@@ -162,7 +220,7 @@ impl PreparedCommit {
             email: &context.author.email(),
             seconds: context.author_seconds(self.stamp),
             message,
-            placed: Vec::new(),
+            placed: merge_view::placed_files(changes),
         };
         self.content = Some(merge_view::write_content_commit(stage, new)?);
         Ok(())
@@ -236,85 +294,18 @@ pub fn prepare_commit(
             return Err(ObjectError::Missing(*blob).into());
         }
     }
-    let src = context.source(stage);
-    let dots = HeadAncestry::new(context.objects.clone(), &base.heads);
-    let state = change::apply(src, &dots, &base.state, request.stamp, request.changes)?;
-    let tree = project::project(src, Some((&base.state, base.tree)), &state)?;
-    let content = content_commit(context, stage, base, request, tree)?;
-    Ok(PreparedCommit {
-        stamp: request.stamp,
-        births: request.births,
-        content,
-        state,
-        tree,
-        unrecorded: Vec::new(),
-        keep_commit: create_keep_commit(base, stage, content, request)?,
-    })
-}
-
-/// Creates a keep-commit for new blobs that the content tree does not reference, because the tree
-/// has a merge result or a git-lfs pointer instead. Later merges and reads need the blobs.
-///
-/// # Errors
-/// Fails on an object store error.
-pub fn create_keep_commit(
-    base: &View,
-    stage: &MemoryStore,
-    content: Option<Oid>,
-    request: &CommitRequest<'_>,
-) -> VolumeResult<Option<Oid>> {
-    // A submodule's commit is in another repository.
-    let stored = request
-        .changes
-        .iter()
-        .filter(|c| c.kind() != Some(FileKind::Gitlink));
-    let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
-    blobs.retain(|b| !b.is_null());
-    if let (Some(content), false) = (content, blobs.is_empty()) {
-        let (_, named) = collect_unwritten(stage, &base.stage, vec![content])?;
-        blobs.retain(|b| !named.contains(b));
-    }
-    if blobs.is_empty() {
-        return Ok(None);
-    }
-    let is_large = |c: &&RecordChange| c.kind() == Some(FileKind::Large);
-    let large = request.changes.iter().filter(is_large);
-    let mut manifest_roots = BTreeSet::new();
-    for head in large.filter_map(RecordChange::blob) {
-        let head = stage.get(&head, ObjectKind::Blob)?;
-        // An invalid manifest head references no objects.
-        manifest_roots.extend(manifest::parse_head(&head).ok().map(|h| h.top));
-    }
-    let kept = record_commit::keep_alive(stage, blobs, manifest_roots, request.stamp)?;
-    Ok(Some(kept))
-}
-
-fn content_commit(
-    context: &CommitContext<'_>,
-    stage: &MemoryStore,
-    base: &View,
-    request: &CommitRequest<'_>,
-    tree: Oid,
-) -> VolumeResult<Option<Oid>> {
-    if tree == base.tree
-        && let [only] = base.heads.as_slice()
-        && only.content.is_some()
-    {
+    let mut next = PreparedCommit::checkpoint(base, request.stamp, request.births);
+    next.apply(context, base, stage, request.changes)?;
+    match base.heads.as_slice() {
         // Only records changed, so reuse the content commit.
-        return Ok(only.content);
+        [only] if next.tree == base.tree && only.content.is_some() => next.content = only.content,
+        _ => {
+            let parents = Vec::from_iter(BTreeSet::from_iter(base.contents()));
+            next.write_content(context, stage, parents, request.message, request.changes)?;
+        }
     }
-    let parents: BTreeSet<Oid> = base.contents().collect();
-    let new = merge_view::NewContentCommit {
-        tree,
-        parents: parents.into_iter().collect(),
-        dot: request.stamp.dot(),
-        name: &context.author.name,
-        email: &context.author.email(),
-        seconds: context.author_seconds(request.stamp),
-        message: request.message,
-        placed: merge_view::placed_files(request.changes),
-    };
-    Ok(Some(merge_view::write_content_commit(stage, new)?))
+    next.keep_blobs(base, stage, request.changes)?;
+    Ok(next)
 }
 
 /// Creates the record commit. Writes the missing objects, appends the head record (the commit
@@ -338,6 +329,8 @@ pub fn make_durable(
     let author_time = (context.disk.author_time_ms(s.stamp))
         .map(|time_ms| record_commit::put_author_time(stage, s.stamp, time_ms))
         .transpose()?;
+    let mut tips = peeled_commits(stage, &roots)?;
+    tips.extend(s.keep_commit.into_iter().chain(author_time));
     let new = record_commit::NewRecordCommit {
         head: record_commit::RecordHeader {
             stamp: s.stamp,
@@ -349,12 +342,8 @@ pub fn make_durable(
             frontier: 0,
         },
         state: s.state,
-        frontier: base.heads.iter().map(|h| h.id).collect(),
-        tips: peeled_commits(stage, &roots)?
-            .into_iter()
-            .chain(s.keep_commit)
-            .chain(author_time)
-            .collect(),
+        frontier: base.head_ids(),
+        tips,
     };
     let id = record_commit::encode(stage, new)?;
     roots.push(id);
@@ -367,10 +356,8 @@ pub fn make_durable(
         upto: coverage.upto,
         held: coverage.held,
     };
-    let n = context
-        .disk
-        .append(&JournalEntry::Committed(record.clone()))?;
-    context.disk.sync(n)?;
+    let entry = JournalEntry::Committed(record.clone());
+    context.disk.sync(context.disk.append(&entry)?)?;
     let head = HeadInfo {
         node: context.author.node,
         stamp: s.stamp,
@@ -493,7 +480,7 @@ fn collect_unwritten(
         let Some(o) = stage.staged(&id).or_else(|| below.staged(&id)) else {
             continue;
         };
-        closure::children(&id, &o, &mut stack).map_err(VolumeError::from)?;
+        closure::children(&id, &o, &mut stack)?;
         out.push((id, o));
     }
     Ok((out, seen))

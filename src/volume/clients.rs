@@ -7,17 +7,15 @@
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use super::apply_changes::ChangeRequest;
+use super::apply_changes::ChangeMaker;
 use super::inode::ROOT_INO;
 use super::inode_table::InodeTable;
 use super::threshold::ThresholdResolver;
 use super::view::View;
 use super::writer::CommitWriter;
-use super::{Volume, VolumeResult, commit};
+use super::{Volume, VolumeResult, WorkerRequest, commit};
 use crate::base::clock;
-use crate::base::id::FileId;
 use crate::base::path::VolumePath;
-use crate::storage::git::objects::MemoryStore;
 
 /// The longest wait of a reader for the commit of earlier writes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +53,8 @@ impl Volume {
             let _reported = self.commit_now();
         } else {
             let (done, wait) = sync_channel(1);
-            let _stopped = self.queue_on_worker(move |w| drop(done.send(w.commit_prehashed())));
+            let commit = WorkerRequest::run(move |w| drop(done.send(w.commit_prehashed())));
+            let _stopped = self.work.send(commit);
             let _reported = wait.recv_timeout(SETTLE_TIMEOUT);
         }
         self.view()
@@ -105,18 +104,11 @@ impl Volume {
     pub fn apply_client_changes<T: Send + 'static, E: Send + 'static>(
         &self,
         author: String,
-        make: impl FnOnce(
-            &View,
-            &MemoryStore,
-            &mut dyn FnMut() -> FileId,
-        ) -> Result<ChangeRequest<T>, E>
-        + Send
-        + 'static,
+        make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, View), E>> {
         let done = self.run_on_worker(move |w| {
             w.commit_prehashed()?;
-            let stage = MemoryStore::over(w.volume.view().stage);
-            let made = w.commit_changes(Some(author), &stage, make)?;
+            let made = w.commit_changes(Some(author), make)?;
             VolumeResult::Ok(made.map(|(output, _)| (output, w.volume.view())))
         })??;
         self.journal.sync(self.journal.last())?;

@@ -10,29 +10,28 @@ mod snapshot;
 pub(super) use snapshot::take_batch;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
 use super::VolumeResult;
 use super::chain::{self, CommitContext, CommitRequest, DurableCommit};
-use super::inode::{InodeContent, InodeNumber, VolumeInode};
+use super::inode::{ChildEntry, InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
 use super::large::KindAndThreshold;
+use super::paths::new_place;
 use super::threshold::ThresholdResolver;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::intent;
-use crate::model::merge::intent::IntentContext;
-use crate::model::merge::visible;
-use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::RecordStore;
+use crate::model::merge::intent::{self, IntentContext};
+use crate::model::merge::visible::{self, VisibleEntry};
 use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
-use crate::model::record::conflict;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::state::RecordState;
+use crate::model::record::{RecordStore, conflict};
 use crate::storage::chunk::ChunkedFile;
-use crate::storage::git::objects::{MemoryStore, ObjectStore};
+use crate::storage::git::objects::ObjectStore;
 
 /// Delay in milliseconds after which a dirty file is committed even if still open.
 const OPEN_COMMIT_MS: u64 = 1_000;
@@ -67,6 +66,17 @@ pub(super) struct WrittenFile {
     /// store.
     pub(super) prehashed: Option<Arc<ChunkedFile>>,
     pub(super) mtime: i64,
+}
+
+impl WrittenFile {
+    /// Returns the id of the file that gets the content.
+    fn committed_id(&self) -> FileId {
+        if self.splits_off {
+            self.spare_id
+        } else {
+            self.id
+        }
+    }
 }
 
 /// A snapshot of the changes and file contents for a single commit.
@@ -137,20 +147,10 @@ fn find_diverged_names(
         {
             out.push((*dir, (*name).clone()));
         }
-        match c {
-            RecordChange::Create {
-                id, parent, name, ..
-            }
-            | RecordChange::Move {
-                id, parent, name, ..
-            } => {
-                last.insert(*id, Some((*parent, name)));
-            }
-            RecordChange::Drop { id, .. } => {
-                last.insert(*id, None);
-            }
-            _ => {}
+        if let RecordChange::Drop { id, .. } = c {
+            last.insert(*id, None);
         }
+        last.extend(new_place(c).map(|(id, place)| (id, Some(place))));
     }
     for (id, wanted) in last {
         let record = state.record(src, id)?;
@@ -191,10 +191,9 @@ fn is_contested(
         return Ok(true);
     }
     // Conflict copies can move between a file's hard links.
-    if let Some(file) = record.kind().and_then(FileKind::link_target)
-        && state
-            .record(src, file)?
-            .is_some_and(|f| f.has_multiple_versions())
+    if let Some(id) = record.kind().and_then(FileKind::link_target)
+        && let Some(file) = state.record(src, id)?
+        && file.has_multiple_versions()
     {
         return Ok(true);
     }
@@ -213,7 +212,7 @@ fn is_contested(
 }
 
 /// Drops files created and deleted within the batch, and keeps only the last value of every field.
-fn coalesce_changes(changes: Vec<RecordChange>) -> Vec<RecordChange> {
+fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
     let mut born = HashSet::new();
     let mut gone = HashSet::new();
     for c in &changes {
@@ -229,62 +228,37 @@ fn coalesce_changes(changes: Vec<RecordChange>) -> Vec<RecordChange> {
             _ => {}
         }
     }
-    // Drop the `Unlink` of a hard link that was never committed. The journal has such an `Unlink`
-    // if a crash interrupted the commit creating the link.
-    let links: HashMap<FileId, FileId> = (changes.iter())
-        .filter_map(|c| match c {
-            RecordChange::Create { id, kind, .. } if gone.contains(id) => {
-                Some((*id, kind.link_target()?))
-            }
-            _ => None,
-        })
-        .collect();
-    let pairs = changes.iter().zip(changes.iter().skip(1)).enumerate();
-    let unseen: HashSet<usize> = pairs
-        .filter(|(_, pair)| match pair {
-            (RecordChange::Drop { id, .. }, RecordChange::Unlink { id: file, .. }) => {
-                links.get(id) == Some(file)
-            }
-            _ => false,
-        })
-        .map(|(n, _)| n + 1)
-        .collect();
-    let mut last: HashMap<(FileId, FieldName<'_>), usize> = HashMap::new();
+    let (mut gone_links, mut last) = (HashMap::new(), HashMap::new());
     for (n, c) in changes.iter().enumerate() {
-        if let RecordChange::Field { id, field } = c {
-            last.insert((*id, name_of(field)), n);
+        match c {
+            RecordChange::Create { id, kind, .. } if gone.contains(id) => {
+                gone_links.extend(kind.link_target().map(|file| (*id, file)));
+            }
+            RecordChange::Field { id, field } => drop(last.insert((*id, name_of(field)), n)),
+            _ => {}
         }
     }
-    let keep = |(n, c): &(usize, &RecordChange)| match c {
-        RecordChange::Field { id, field } => {
-            !gone.contains(id) && last.get(&(*id, name_of(field))) == Some(n)
+    let is_kept = |n: usize| match (changes[..n].last(), &changes[n]) {
+        (_, RecordChange::Field { id, field }) if last[&(*id, name_of(field))] != n => false,
+        // Drop the `Unlink` of a hard link that was never committed. The journal has such an
+        // `Unlink` if a crash interrupted the commit creating the link.
+        (Some(RecordChange::Drop { id, .. }), RecordChange::Unlink { id: file, .. })
+            if gone_links.get(id) == Some(file) =>
+        {
+            false
         }
-        _ => c.id().is_none_or(|id| !gone.contains(&id)),
+        (_, change) => change.id().is_none_or(|id| !gone.contains(&id)),
     };
-    let kept: HashSet<usize> = changes
-        .iter()
-        .enumerate()
-        .filter(keep)
-        .map(|(n, _)| n)
-        .filter(|n| !unseen.contains(n))
-        .collect();
-    let numbered = changes.into_iter().enumerate();
-    numbered
-        .filter(|(n, _)| kept.contains(n))
-        .map(|(_, c)| c)
-        .collect()
+    let mut verdicts = Vec::from_iter((0..changes.len()).map(is_kept)).into_iter();
+    changes.retain(|_| verdicts.next() == Some(true));
+    changes
 }
 
-/// A field's discriminant, plus the name for an extended attribute.
-type FieldName<'a> = (u8, &'a [u8]);
-
-fn name_of(f: &Field) -> FieldName<'_> {
-    match f {
-        Field::SetMode(_) => (0, &[]),
-        Field::SetMtime(_) => (1, &[]),
-        Field::SetUid(_) => (2, &[]),
-        Field::SetGid(_) => (3, &[]),
-        Field::SetXattr { name, .. } => (4, name),
+/// Returns a field's discriminant, plus the name for an extended attribute.
+fn name_of(field: &Field) -> (Discriminant<Field>, &[u8]) {
+    match field {
+        Field::SetXattr { name, .. } => (discriminant(field), name),
+        _ => (discriminant(field), &[]),
     }
 }
 
@@ -320,8 +294,7 @@ pub(super) fn write_batch(
     keep: &StoreContentFn<'_>,
     pin: &dyn Fn(&CommittedBlobs) -> VolumeResult<()>,
 ) -> VolumeResult<BatchResult> {
-    let below: Arc<dyn ObjectStore> = base.stage.clone();
-    let stage = MemoryStore::over(below);
+    let stage = base.new_stage();
     let src = context.source(&stage);
     let mut blobs = HashMap::new();
     let mut by_id = HashMap::new();
@@ -349,8 +322,7 @@ pub(super) fn write_batch(
         state: &base.state,
     };
     for w in &batch.written {
-        let none = || (w.kind, super::inode_table::null_oid());
-        let (kind, blob) = blobs.get(&w.ino).copied().unwrap_or_else(none);
+        let (kind, blob) = blobs[&w.ino];
         match &w.base {
             WriteBase::Nothing => {}
             WriteBase::Shown(s) => changes.extend(match w.splits_off {
@@ -364,16 +336,12 @@ pub(super) fn write_batch(
                 blob,
             }),
         }
-        let mut fields = vec![Field::SetMtime(w.mtime)];
-        let id = if w.splits_off { w.spare_id } else { w.id };
+        let id = w.committed_id();
+        let set = |field| RecordChange::Field { id, field };
+        changes.push(set(Field::SetMtime(w.mtime)));
         if let (true, WriteBase::Shown(s)) = (w.splits_off, &w.base) {
-            fields.extend(intent::attributes_of(s));
+            changes.extend(intent::attributes_of(s).into_iter().map(set));
         }
-        changes.extend(
-            fields
-                .into_iter()
-                .map(|field| RecordChange::Field { id, field }),
-        );
     }
     let changes = coalesce_changes(changes);
     let request = CommitRequest {
@@ -415,16 +383,8 @@ pub(super) fn write_batch(
 }
 
 fn commit_message(batch: &CommitBatch) -> String {
-    let mut names: Vec<String> = batch
-        .changes
-        .iter()
-        .filter_map(|c| match c {
-            RecordChange::Create { name, .. } | RecordChange::Move { name, .. } => {
-                Some(name.to_string())
-            }
-            _ => None,
-        })
-        .collect();
+    let placed = batch.changes.iter().filter_map(new_place);
+    let mut names = Vec::from_iter(placed.map(|(_, (_, name))| name.to_string()));
     names.extend(batch.written.iter().filter_map(|w| match &w.base {
         WriteBase::Shown(s) => Some(s.name.to_string()),
         _ => None,
@@ -445,12 +405,9 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
         let Some(blob) = done.blobs.get(&w.ino) else {
             continue;
         };
-        let id = if w.splits_off { w.spare_id } else { w.id };
+        let id = w.committed_id();
         // A different inode may have taken over the file id.
-        for ino in [Some(w.ino), table.by_id.get(&id).copied()]
-            .into_iter()
-            .flatten()
-        {
+        for ino in std::iter::once(w.ino).chain(table.by_id.get(&id).copied()) {
             let has_it = |i: &&mut VolumeInode| {
                 let version = i.shown.versions.first();
                 i.id() == id && version.is_some_and(|v| v.content == batch.stamp.dot())
@@ -468,14 +425,10 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
     table.view = done.durable.view.clone();
     table.last_committed = Some(done.durable.record.clone());
     // The view now contains the committed names, so the table need not override the view.
-    let committed: Vec<u64> = table
-        .overrides
-        .range(..=batch.upto)
-        .map(|(n, _)| *n)
-        .filter(|n| !batch.held_entries.contains(n))
-        .collect();
-    for n in committed {
-        for (dir, name) in table.overrides.remove(&n).unwrap_or_default() {
+    let is_committed = |n: &u64, _: &mut _| !batch.held_entries.contains(n);
+    let committed = Vec::from_iter(table.overrides.extract_if(..=batch.upto, is_committed));
+    for (n, names) in committed {
+        for (dir, name) in names {
             mark_name_committed(table, n, dir, &name);
         }
     }
@@ -496,23 +449,19 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
 }
 
 fn mark_name_committed(table: &mut InodeTable, n: u64, dir: InodeNumber, name: &EntryName) {
-    use super::inode::ChildEntry;
     let Some(d) = table.inodes.get_mut(&dir) else {
         return;
     };
-    let mut idle = None;
-    match d.children.get_mut(name) {
+    let idle = match d.children.get_mut(name) {
         Some(ChildEntry::Bound { ino, since }) if *since == n => {
             *since = 0;
-            idle = Some(*ino);
+            *ino
         }
         Some(ChildEntry::Absent { since }) if *since == n => {
             d.children.remove(name);
-            idle = Some(dir);
+            dir
         }
-        _ => {}
-    }
-    if let Some(ino) = idle {
-        table.drop_if_idle(ino);
-    }
+        _ => return,
+    };
+    table.drop_if_idle(idle);
 }

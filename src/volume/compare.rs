@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::inode::{InodeContent, InodeNumber};
+use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
 use super::overlay_file::OverlayFile;
 use super::{Volume, VolumeResult, large, prehash};
@@ -44,7 +44,7 @@ impl Volume {
     pub(super) fn due_comparisons(&self, is_urgent: bool) -> Vec<InodeNumber> {
         let table = self.lock();
         let is_due = |ino: &InodeNumber| {
-            let Some(InodeContent::Overlay(file)) = table.inodes.get(ino).map(|i| &i.data) else {
+            let Some(file) = table.overlay_of(*ino) else {
                 return false;
             };
             let delay = || DELAY * u32::from(file.len() > DELAYED_ABOVE_BYTES);
@@ -52,12 +52,8 @@ impl Volume {
                 && committed_content(&table, *ino).is_some()
                 && (is_urgent || file.detector.is_comparison_due(Some(delay())))
         };
-        table
-            .write_passthrough
-            .iter()
-            .copied()
-            .filter(is_due)
-            .collect()
+        let all = table.write_passthrough.iter().copied();
+        all.filter(is_due).collect()
     }
 
     /// Compares files with their commits. A difference is reported as a write at the next check.
@@ -66,10 +62,10 @@ impl Volume {
         let mut compared = Vec::new();
         for &ino in inos.iter().take_while(|_| goes_on()) {
             let table = self.lock();
-            let data = table.inodes.get(&ino).map(|i| i.data.clone());
+            let file = table.overlay_of(ino).cloned();
             let content = committed_content(&table, ino);
             // The reference to the overlay file keeps the inode bound until the result is in.
-            let (Some(InodeContent::Overlay(file)), Some((kind, blob))) = (data, content) else {
+            let (Some(file), Some((kind, blob))) = (file, content) else {
                 continue;
             };
             file.detector.begin_read();

@@ -19,11 +19,11 @@ use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::error::if_present;
 use super::inode::{InodeContent, InodeNumber};
 use super::large::read_manifest_node;
 use super::overlay_file::{FreezeState, OverlayFile};
@@ -46,15 +46,10 @@ impl Volume {
     /// Returns whether content without writers becomes a container at commit time. Only new files
     /// qualify, because a repeatedly rewritten file would be moved on every write.
     pub(super) fn qualifies_as_container(&self, kind: FileKind, data: &InodeContent) -> bool {
-        match data {
-            InodeContent::Overlay(s) => {
-                self.is_large(kind, None, data)
-                    && !s.is_derived()
-                    && !s.is_watched()
-                    && !s.has_reservation()
-            }
-            _ => false,
-        }
+        let is_plain =
+            |s: &Arc<OverlayFile>| !s.is_derived() && !s.is_watched() && !s.has_reservation();
+        data.overlay()
+            .is_some_and(|s| self.is_large(kind, None, data) && is_plain(s))
     }
 
     /// Durably links a frozen overlay file into the store as a container. Returns false if the file
@@ -74,19 +69,11 @@ impl Volume {
             _ => return Ok(false),
         }
         let link = s.path().with_extension("link");
-        match fs::remove_file(&link) {
-            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e.into()),
-            _ => {}
-        }
+        if_present(fs::remove_file(&link))?;
         fs::hard_link(s.path(), &link)?;
-        let adopted = chunks.adopt(&link, chunked_file, true);
-        let adopted = match adopted {
-            Ok(adopted) => adopted,
-            Err(e) => {
-                let _first_error_counts = fs::remove_file(&link);
-                return Err(e.into());
-            }
-        };
+        let adopted = chunks.adopt(&link, chunked_file, true).inspect_err(|_| {
+            let _first_error_counts = fs::remove_file(&link);
+        })?;
         // If the store already had the content, the overlay file was not linked.
         if adopted == AdoptOutcome::Container {
             let head = manifest::head_id(chunked_file);
@@ -102,10 +89,7 @@ impl Volume {
         let freeze_state = s.lock_freeze_state();
         if let FreezeState::Container(sha256, head) = *freeze_state {
             let chunks = self.chunks()?;
-            if let Err(e) = fs::metadata(s.path()) {
-                if e.kind() != ErrorKind::NotFound {
-                    return Err(e.into());
-                }
+            if if_present(fs::metadata(s.path()))?.is_none() {
                 self.link_container_into_overlay(s, &sha256)?;
                 self.register_overlay(s);
             }
@@ -136,22 +120,14 @@ impl Volume {
     /// container. The old container has no path then, and writes must wait until the readers close.
     fn link_container_into_overlay(&self, s: &OverlayFile, sha256: &Sha256) -> VolumeResult<()> {
         let busy = || io::Error::from(ErrorKind::ResourceBusy);
-        let linked = fs::hard_link(self.container_path(sha256), s.path());
-        linked.map_err(|e| match e.kind() {
-            ErrorKind::NotFound => busy(),
-            _ => e,
-        })?;
+        let container = self.dir().join(format!("chunks/containers/{sha256}.data"));
+        if_present(fs::hard_link(container, s.path()))?.ok_or_else(busy)?;
         let (named, had) = (fs::metadata(s.path())?, s.metadata()?);
         if (named.dev(), named.ino()) != (had.dev(), had.ino()) {
             fs::remove_file(s.path())?;
             return Err(busy().into());
         }
         Ok(())
-    }
-
-    fn container_path(&self, sha256: &Sha256) -> PathBuf {
-        let dir = self.dir().join("chunks/containers");
-        dir.join(format!("{sha256}.data"))
     }
 
     /// Opens a large file's container for passthrough reads of a single inode. Returns `None` if
@@ -232,20 +208,19 @@ impl Volume {
         ino: InodeNumber,
         should_continue: &dyn Fn() -> bool,
     ) -> VolumeResult<()> {
-        let (s, blob) = {
-            let table = self.lock();
-            let is_clean = Self::is_clean(&table, ino);
-            let Some(i) = table.inodes.get(&ino).filter(|_| is_clean) else {
-                return Ok(());
-            };
-            let InodeContent::Overlay(s) = &i.data else {
-                return Ok(());
-            };
-            if i.shown.kind != FileKind::Large || s.has_reservation() || !s.try_freeze() {
-                return Ok(());
-            }
+        let table = self.lock();
+        let (s, blob) = if Self::is_clean(&table, ino)
+            && let Some(i) = table.inodes.get(&ino)
+            && let InodeContent::Overlay(s) = &i.data
+            && i.shown.kind == FileKind::Large
+            && !s.has_reservation()
+            && s.try_freeze()
+        {
             (s.clone(), i.shown.blob)
+        } else {
+            return Ok(());
         };
+        drop(table);
         if s.container_id().is_none() {
             let generation = s.prehash_generation();
             let chunked_file = prehash::hash_overlay(&s, should_continue)?;
@@ -264,19 +239,15 @@ impl Volume {
 
     /// Records that the inode's content supersedes the version with manifest `head`.
     pub(super) fn note_superseded(&self, ino: InodeNumber, head: Oid) {
-        lock(&self.large.superseded)
-            .entry(ino)
-            .or_default()
-            .push(head);
+        let mut superseded = lock(&self.large.superseded);
+        superseded.entry(ino).or_default().push(head);
     }
 
     /// Dissolves the containers of superseded versions that mostly overlap the inode's current
     /// version.
     fn dissolve_superseded(&self, ino: InodeNumber, now: &Oid) -> VolumeResult<()> {
-        let olds = lock(&self.large.superseded)
-            .remove(&ino)
-            .unwrap_or_default();
-        for old in olds.iter().filter(|o| *o != now) {
+        let olds = lock(&self.large.superseded).remove(&ino);
+        for old in olds.iter().flatten().filter(|o| *o != now) {
             self.dissolve_if_mostly_shared(old, now)?;
         }
         Ok(())
@@ -289,14 +260,11 @@ impl Volume {
     /// Fails on a chunk store error.
     pub fn dissolve_if_mostly_shared(&self, old: &Oid, now: &Oid) -> VolumeResult<()> {
         let to = self.manifest_head(old)?;
-        if self
+        let has_container = self
             .chunks()?
             .container_matching(&to.sha256, old)?
-            .is_none()
-        {
-            return Ok(());
-        }
-        if self.bytes_lacking_in(old, now)? <= to.len / 2 {
+            .is_some();
+        if has_container && self.bytes_lacking_in(old, now)? <= to.len / 2 {
             self.dissolve_container(&to.sha256)?;
         }
         Ok(())
@@ -330,22 +298,32 @@ impl Volume {
     /// # Errors
     /// Fails on a chunk store error.
     pub fn dissolve_container(&self, sha256: &Sha256) -> VolumeResult<()> {
-        let sha256 = *sha256;
-        if !self.begin_container_removal(&sha256) {
-            return Ok(());
-        }
-        let done = self.move_into_packs(&sha256);
-        lock(&self.large.removing).remove(&sha256);
-        done
+        let move_into_packs = || {
+            let chunks = self.chunks()?;
+            if chunks.container(sha256)?.is_some() {
+                self.large.close_container(sha256);
+                chunks.evict(sha256, &mut |_| true)?;
+            }
+            Ok(())
+        };
+        self.remove_unless_open(sha256, move_into_packs).map(drop)
     }
 
-    fn move_into_packs(&self, sha256: &Sha256) -> VolumeResult<()> {
-        let chunks = self.chunks()?;
-        if chunks.container(sha256)?.is_none() {
-            return Ok(());
+    /// Runs `remove` while no program can open a container. Returns false instead if the container
+    /// is open or already being removed.
+    pub(super) fn remove_unless_open(
+        &self,
+        sha256: &Sha256,
+        remove: impl FnOnce() -> VolumeResult<()>,
+    ) -> VolumeResult<bool> {
+        let mut held = lock(&self.large.claimed);
+        held.retain(|_, s| s.strong_count() > 0);
+        if held.keys().any(|(of, _)| of == sha256) || !lock(&self.large.removing).insert(*sha256) {
+            return Ok(false);
         }
-        self.large.close_container(sha256);
-        chunks.evict(sha256, &mut |_| true)?;
-        Ok(())
+        drop(held);
+        let done = remove();
+        lock(&self.large.removing).remove(sha256);
+        done.map(|()| true)
     }
 }

@@ -9,27 +9,12 @@ use super::VolumeResult;
 use super::view::{HeadInfo, View};
 use crate::base::id::Oid;
 use crate::model::merge::{join, project, view as merge_view};
-use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::commit;
-use crate::model::record::commit::has_seen;
-use crate::model::record::git_commit;
+use crate::model::record::commit::{self, has_seen};
 use crate::model::record::state::RecordState;
+use crate::model::record::{RecordStore, git_commit};
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
 use crate::volume::ancestry;
-
-/// Returns the view of an empty frontier.
-fn empty(src: RecordStore<'_>, stage: Arc<MemoryStore>) -> VolumeResult<View> {
-    let state = RecordState::empty(src)?;
-    let tree = project::project(src, None, &state)?;
-    Ok(View {
-        heads: Arc::default(),
-        state,
-        tree,
-        commit: None,
-        stage,
-    })
-}
 
 /// Reads a head's record commit.
 ///
@@ -63,10 +48,7 @@ pub fn frontier_of(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
         o.id != h.id && has_seen(&o.seen, h.stamp.dot()) && !has_seen(&h.seen, o.stamp.dot())
     };
     let covered = |h: &HeadInfo| heads.iter().any(|o| below(h, o));
-    let keep: Vec<bool> = heads.iter().map(|h| !covered(h)).collect();
-    let mut keep = keep.into_iter();
-    heads.retain(|_| keep.next().unwrap_or(true));
-    heads
+    heads.iter().filter(|h| !covered(h)).cloned().collect()
 }
 
 /// Returns the view extended by the heads `ids`, or `None` if the frontier does not change.
@@ -81,13 +63,12 @@ pub fn extend_view(
 ) -> VolumeResult<Option<View>> {
     let src = RecordStore::new(&*base.stage, cache);
     let mut heads = base.heads.as_ref().clone();
-    let before = heads.len();
     for id in ids {
         if !heads.iter().any(|h| h.id == *id) {
             heads.push(read_head(src, *id)?);
         }
     }
-    if heads.len() == before {
+    if heads.len() == base.heads.len() {
         return Ok(None);
     }
     let heads = frontier_of(heads);
@@ -120,7 +101,15 @@ pub(super) fn derive_view_within(
     let stage = Arc::new(MemoryStore::over(objects.clone()));
     let src = RecordStore::new(&*stage, cache);
     let Some(first) = heads.first().cloned() else {
-        return empty(src, stage.clone());
+        let state = RecordState::empty(src)?;
+        let tree = project::project(src, None, &state)?;
+        return Ok(View {
+            heads: Arc::default(),
+            state,
+            tree,
+            commit: None,
+            stage,
+        });
     };
     let alike = |h: &HeadInfo| h.content == first.content && h.state == first.state;
     let first_tree = match first.content {

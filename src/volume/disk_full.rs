@@ -12,37 +12,42 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::chain::{CommitContext, CommitStorage};
-use super::derive;
 use super::inode::InodeContent;
+use super::reconcile::ChangeOrigin;
 use super::recover::{self, PreviousRunState};
 use super::view::View;
 use super::worker::VolumeWorker;
-use super::{Volume, VolumeResult};
+use super::{Volume, VolumeResult, derive};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::storage::chunk::ChunkedFile;
 use crate::storage::git::objects::{GitObject, ObjectStore};
+use crate::storage::git::repo::BareRepo;
 use crate::storage::journal::{JournalEntry, JournalError};
 
-/// Commit storage that writes nothing to disk.
-struct FullDiskStorage<'a>(&'a Volume);
+/// Commit storage that keeps the objects in memory and drops the journal entries.
+pub(super) struct MemoryCommitStorage<'a> {
+    pub(super) repo: &'a BareRepo,
+    /// The number of the last entry that the journal has.
+    pub(super) last: u64,
+}
 
-impl CommitStorage for FullDiskStorage<'_> {
+impl CommitStorage for MemoryCommitStorage<'_> {
     fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         self.flush(objects)
     }
 
     fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         // The objects derive from journal entries, which stay until the objects are in a pack.
-        self.0.repo().hold(objects, || Ok(self.last()))
+        self.repo.hold(objects, || Ok(self.last))
     }
 
     fn append(&self, _: &JournalEntry) -> VolumeResult<u64> {
-        Ok(self.last())
+        Ok(self.last)
     }
 
     fn last(&self) -> u64 {
-        self.0.journal().last()
+        self.last
     }
 
     fn sync(&self, _: u64) -> VolumeResult<()> {
@@ -64,9 +69,9 @@ pub(super) fn recover_in_memory(
     volume: &Volume,
     previous_run: PreviousRunState,
 ) -> VolumeResult<()> {
-    let storage = FullDiskStorage(volume);
+    let (repo, last) = (&*volume.repo, volume.journal.last());
     let context = CommitContext {
-        disk: &storage,
+        disk: &MemoryCommitStorage { repo, last },
         ..volume.store.commit_context()
     };
     let heads = recover::known_heads(&context, &previous_run.replay_input())?;
@@ -74,7 +79,7 @@ pub(super) fn recover_in_memory(
     let keep = |stage: &dyn ObjectStore, what, data: &InodeContent, _: Option<&ChunkedFile>| {
         volume.store_provisionally(stage, what, data)
     };
-    let (done, _) = recover::replay_previous_run(volume, &context, &previous_run, &keep)?;
+    let (done, _) = previous_run.replay(volume, &context, &keep)?;
     volume.lock().view = View {
         state: done.view.state,
         stage: done.view.stage,
@@ -141,23 +146,19 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         // The objects created in memory must be durable before the head record.
         volume.repo().flush_held()?;
-        let keep = recover::recovery_store_fn(volume);
-        let (done, counters) = recover::replay_previous_run(
-            volume,
-            &volume.store.commit_context(),
-            previous_run,
-            &keep,
+        let (done, counters) = previous_run.commit(volume)?;
+        let (base, mut stale) = (volume.view(), Vec::new());
+        let mut table = volume.lock();
+        done.install(&mut table, counters);
+        volume.reconcile_views(
+            &mut table,
+            (&base, &done.view),
+            ChangeOrigin::Elsewhere,
+            &mut stale,
         )?;
-        let base = volume.view();
-        let mut stale = Vec::new();
-        {
-            let mut table = volume.lock();
-            table.counters = counters;
-            table.view = done.view.clone();
-            table.last_committed = done.committed;
-            self.reconcile_all(&mut table, &base, &done.view, &mut stale)?;
-        }
-        volume.clear_provisional();
+        drop(table);
+        // The chunk store has the content of the in-memory commit.
+        lock(&volume.large.provisional).clear();
         volume.invalidate_mounts(None, stale);
         if let (Some(_), Some(head)) = (done.recovered_files, done.view.heads.first()) {
             volume.listener.committed(volume.name(), head, None);

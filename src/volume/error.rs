@@ -120,6 +120,14 @@ pub enum VolumeError {
     Stopped,
 }
 
+/// Turns "not found" into `None`.
+pub(super) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl VolumeError {
     /// Returns whether the error means that the disk is full.
     #[must_use]

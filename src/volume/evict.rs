@@ -12,16 +12,19 @@ use std::sync::{Arc, RwLockReadGuard};
 
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
-use crate::base::sync::{lock, read_lock, write_lock};
+use crate::base::sync::{read_lock, write_lock};
 use crate::storage::chunk::store::ChunkError;
 use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
 
 /// Chunks evicted per batch. Bounds the memory used for chunk ids.
-pub(super) const BATCH_CHUNKS_MAX: usize = 1 << 20;
+const BATCH_CHUNKS_MAX: usize = 1 << 20;
 
 /// Lists the manifest heads of known large files: files stored outside commits, and files seen in a
 /// view.
 pub type KnownFilesFn = Arc<dyn Fn() -> Vec<Oid> + Send + Sync>;
+
+/// Visits the chunks of the file with a manifest head.
+type ChunkWalk = fn(&Volume, &Oid, &mut dyn FnMut(ChunkRef)) -> VolumeResult<()>;
 
 /// A file selected for eviction.
 pub(super) struct EvictionCandidate {
@@ -45,23 +48,8 @@ impl Volume {
     /// Fails on a store error. The remaining files stay cached-only.
     pub fn evict(&self, heads: Vec<Oid>, known: &KnownFilesFn) -> VolumeResult<Vec<Oid>> {
         let mut gone = Vec::new();
-        let mut heads = heads.into_iter().peekable();
-        while heads.peek().is_some() {
-            let (mut batch, mut chunk_count) = (Vec::new(), 0);
-            while chunk_count < BATCH_CHUNKS_MAX
-                && let Some(head) = heads.next()
-            {
-                if self.is_cached_only(&head) {
-                    let of = self.chunks_of(&head)?;
-                    chunk_count += of.len();
-                    let sha256 = self.open_large(&head)?.head.sha256;
-                    batch.push(EvictionCandidate {
-                        head,
-                        sha256,
-                        chunks: of,
-                    });
-                }
-            }
+        let mut heads = heads.into_iter().filter(|head| self.is_cached_only(head));
+        while let Some(batch) = self.next_batch(&mut heads, Self::for_each_chunk)? {
             gone.append(&mut self.evict_batch(batch, known)?);
         }
         // Not on the worker, where commits would wait for the chunks of running downloads.
@@ -69,6 +57,29 @@ impl Volume {
             self.chunks()?.flush()?;
         }
         Ok(gone)
+    }
+
+    /// Takes files from `heads` until a batch is full. Returns `None` if no file is left.
+    pub(super) fn next_batch(
+        &self,
+        heads: &mut impl Iterator<Item = Oid>,
+        walk: ChunkWalk,
+    ) -> VolumeResult<Option<Vec<EvictionCandidate>>> {
+        let (mut batch, mut chunk_count) = (Vec::new(), 0);
+        while chunk_count < BATCH_CHUNKS_MAX
+            && let Some(head) = heads.next()
+        {
+            let mut chunks = Vec::new();
+            walk(self, &head, &mut |chunk| chunks.push(chunk.id))?;
+            chunk_count += chunks.len();
+            let sha256 = self.manifest_head(&head)?.sha256;
+            batch.push(EvictionCandidate {
+                head,
+                sha256,
+                chunks,
+            });
+        }
+        Ok(Some(batch).filter(|batch| !batch.is_empty()))
     }
 
     fn evict_batch(
@@ -80,20 +91,19 @@ impl Volume {
             batch.iter().flat_map(|g| &g.chunks).copied().collect();
         let mut seen = BTreeSet::new();
         // Do the bulk of the scan on the calling thread, so the worker only checks late arrivals.
-        let mut early = known();
-        early.extend(self.retained_files());
-        self.exclude_needed_chunks(early, &mut seen, &mut evictable)?;
+        let early = [known(), self.retained_files()].concat();
+        self.spare_replicas(early, &mut seen, &mut evictable, Self::for_each_chunk)?;
         let known = known.clone();
         self.run_on_worker(move |w| {
             let v = w.volume;
             let _eviction_guard = write_lock(&v.eviction_lock);
-            let mut late = known();
-            late.extend(v.retained_files());
+            let mut late = [known(), v.retained_files()].concat();
             late.extend(v.unreported_large_files()?);
-            v.exclude_needed_chunks(late, &mut seen, &mut evictable)?;
+            v.spare_replicas(late, &mut seen, &mut evictable, Self::for_each_chunk)?;
             let mut gone = Vec::new();
             for g in batch {
-                if v.is_cached_only(&g.head) && v.evict_one(&g, &evictable)? {
+                let remove = || v.remove_bytes(&g, &evictable);
+                if v.is_cached_only(&g.head) && v.remove_unless_open(&g.sha256, remove)? {
                     gone.push(g.head);
                 }
             }
@@ -101,30 +111,22 @@ impl Volume {
         })?
     }
 
-    /// Removes from `evictable` the chunks of files that must stay.
-    fn exclude_needed_chunks(
+    /// Removes from `evictable` the chunks of the files that are neither cached-only nor `seen`.
+    pub(super) fn spare_replicas(
         &self,
         all: Vec<Oid>,
         seen: &mut BTreeSet<Oid>,
         evictable: &mut HashSet<ChunkId>,
+        walk: ChunkWalk,
     ) -> VolumeResult<()> {
         for head in all {
             // Cached-only files are not marked as seen, because the state may change before the
             // second pass.
-            if evictable.is_empty() || self.is_cached_only(&head) || !seen.insert(head) {
-                continue;
+            if !evictable.is_empty() && !self.is_cached_only(&head) && seen.insert(head) {
+                walk(self, &head, &mut |chunk| _ = evictable.remove(&chunk.id))?;
             }
-            self.for_each_chunk(&head, &mut |chunk| {
-                evictable.remove(&chunk.id);
-            })?;
         }
         Ok(())
-    }
-
-    fn chunks_of(&self, head: &Oid) -> VolumeResult<Vec<ChunkId>> {
-        let mut out = Vec::new();
-        self.for_each_chunk(head, &mut |chunk| out.push(chunk.id))?;
-        Ok(out)
     }
 
     pub(super) fn for_each_chunk(
@@ -136,30 +138,14 @@ impl Volume {
         (self.chunks_from(&head, 0)).try_for_each(|p| p.map(|p| f(p.chunk)))
     }
 
-    /// Evicts a file. Returns false if a program has the file open.
-    fn evict_one(&self, g: &EvictionCandidate, evictable: &HashSet<ChunkId>) -> VolumeResult<bool> {
-        if !self.begin_container_removal(&g.sha256) {
-            return Ok(false);
-        }
-        let done = self.remove_bytes(g, evictable);
-        lock(&self.large.removing).remove(&g.sha256);
-        done.map(|()| true)
-    }
-
     fn remove_bytes(
         &self,
         g: &EvictionCandidate,
         evictable: &HashSet<ChunkId>,
     ) -> VolumeResult<()> {
         self.remove_container(g, evictable)?;
-        let chunks = self.chunks()?;
-        let gone: Vec<ChunkId> = g
-            .chunks
-            .iter()
-            .filter(|id| evictable.contains(id))
-            .copied()
-            .collect();
-        chunks.remove(&gone)?;
+        let gone = g.chunks.iter().filter(|id| evictable.contains(id));
+        self.chunks()?.remove(&Vec::from_iter(gone.copied()))?;
         Ok(())
     }
 
@@ -175,16 +161,5 @@ impl Volume {
             Ok(_) | Err(ChunkError::NoSuchContainer(..)) => Ok(()),
             Err(e) => Err(e.into()),
         }
-    }
-
-    /// Blocks new opens of a container. Returns false if the container is open or already being
-    /// removed.
-    pub(super) fn begin_container_removal(&self, sha256: &Sha256) -> bool {
-        let mut held = lock(&self.large.claimed);
-        held.retain(|_, s| s.strong_count() > 0);
-        if held.keys().any(|(of, _)| of == sha256) {
-            return false;
-        }
-        lock(&self.large.removing).insert(*sha256)
     }
 }

@@ -12,8 +12,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, Weak};
 
 use super::error::VolumeError;
-use super::evict::{BATCH_CHUNKS_MAX, EvictionCandidate, KnownFilesFn};
-use super::large::manifest_heads;
+use super::evict::{EvictionCandidate, KnownFilesFn};
 use super::versions::visit_large_contents;
 use super::view::View;
 use super::{Volume, VolumeResult};
@@ -21,7 +20,7 @@ use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, write_lock};
 use crate::model::record::model::FileKind;
-use crate::storage::chunk::{ChunkId, Sha256};
+use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
 use crate::storage::git::objects::ObjectError;
 
 /// After a deletion, packs are rewritten if more than this percentage of their bytes is dead.
@@ -88,12 +87,10 @@ impl Volume {
     /// Returns the manifest heads that open files, uncommitted changes and holds use.
     #[must_use]
     pub fn contents_in_use(&self) -> HashSet<Oid> {
-        let mut heads = HashSet::new();
-        {
-            let holds = lock(&self.expiry.holds);
-            let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
-            heads.extend(live.map(|(head, _)| *head));
-        }
+        let holds = lock(&self.expiry.holds);
+        let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
+        let mut heads: HashSet<Oid> = live.map(|(head, _)| *head).collect();
+        drop(holds);
         let table = self.lock();
         for inode in table.inodes.values() {
             if inode.opens > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino) {
@@ -119,13 +116,8 @@ impl Volume {
             Some((view, heads)) if heads.contains(head) => view.clone(),
             _ => return false,
         };
-        let mut is_back = false;
-        let compared =
-            self.store
-                .visit_changed_records(Some(&then), &self.view(), |_, _, record| {
-                    is_back |= manifest_heads(record).contains(head);
-                });
-        compared.is_ok() && !is_back
+        let since = self.large_files_since(Some(&then));
+        since.is_ok_and(|heads| !heads.contains(head))
     }
 
     /// Fails if a version was purged, or is a large file that has expired and is not completely on this node.
@@ -134,10 +126,8 @@ impl Volume {
     /// Fails with [`VolumeError::Purged`] or [`VolumeError::Expired`], or on a store error.
     pub fn check_readable(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
         self.remover.check_not_purged(kind, blob)?;
-        match kind == FileKind::Large
-            && self.has_expired(&blob)
-            && !self.missing_chunks(&blob, 1)?.is_empty()
-        {
+        let has_expired = kind == FileKind::Large && self.has_expired(&blob);
+        match has_expired && !self.missing_chunks(&blob, 1)?.is_empty() {
             true => Err(VolumeError::Expired),
             false => Ok(()),
         }
@@ -154,7 +144,7 @@ impl Volume {
         counted: &mut HashSet<ChunkId>,
     ) -> VolumeResult<u64> {
         let (chunks, mut bytes) = (self.chunks()?, 0);
-        self.for_each_valid_chunk(head, &mut |id, len| {
+        self.for_each_valid_chunk(head, &mut |ChunkRef { id, len }| {
             if chunks.takes_space(&id) && counted.insert(id) {
                 bytes += u64::from(len);
             }
@@ -166,9 +156,9 @@ impl Volume {
     fn for_each_valid_chunk(
         &self,
         head: &Oid,
-        visit: &mut dyn FnMut(ChunkId, u32),
+        visit: &mut dyn FnMut(ChunkRef),
     ) -> VolumeResult<()> {
-        match self.for_each_chunk(head, &mut |chunk| visit(chunk.id, chunk.len)) {
+        match self.for_each_chunk(head, visit) {
             Err(VolumeError::Objects(ObjectError::Malformed { .. })) => Ok(()),
             result => result,
         }
@@ -186,21 +176,8 @@ impl Volume {
     ) -> VolumeResult<Vec<Oid>> {
         self.journal.sync(self.journal.last())?;
         let mut deleted = Vec::new();
-        let mut heads = order.heads.iter().peekable();
-        while heads.peek().is_some() {
-            let (mut batch, mut chunk_count) = (Vec::new(), 0);
-            while chunk_count < BATCH_CHUNKS_MAX
-                && let Some(&head) = heads.next()
-            {
-                let mut chunks = Vec::new();
-                self.for_each_valid_chunk(&head, &mut |id, _| chunks.push(id))?;
-                chunk_count += chunks.len();
-                batch.push(EvictionCandidate {
-                    head,
-                    sha256: self.manifest_head(&head)?.sha256,
-                    chunks,
-                });
-            }
+        let mut heads = order.heads.iter().copied();
+        while let Some(batch) = self.next_batch(&mut heads, Self::for_each_valid_chunk)? {
             deleted.append(&mut self.delete_batch(batch, order, known)?);
         }
         Ok(deleted)
@@ -228,7 +205,8 @@ impl Volume {
         // Files of other batches count as needed, because a later check may spare them.
         let mut checked: BTreeSet<Oid> = batch.iter().map(|it| it.head).collect();
         let others = [&order.all_heads[..], &known(), &self.retained_files()].concat();
-        self.spare_chunks_of_replicas(others, &mut checked, &mut unneeded)?;
+        let walk = Self::for_each_valid_chunk;
+        self.spare_replicas(others, &mut checked, &mut unneeded, walk)?;
         let (order, known) = (order.clone(), known.clone());
         self.run_on_worker(move |worker| {
             let v = worker.volume;
@@ -249,33 +227,12 @@ impl Volume {
             needed.extend(renamed.map(|it| it.head));
             batch.retain(|it| !needed.contains(&it.head));
             for head in &needed {
-                v.spare_chunks(head, &mut unneeded)?;
+                walk(v, head, &mut |chunk| _ = unneeded.remove(&chunk.id))?;
             }
             let others = [known(), v.retained_files()].concat();
-            v.spare_chunks_of_replicas(others, &mut checked, &mut unneeded)?;
+            v.spare_replicas(others, &mut checked, &mut unneeded, walk)?;
             v.delete_checked(&batch, &unneeded)
         })?
-    }
-
-    fn spare_chunks(&self, head: &Oid, unneeded: &mut HashSet<ChunkId>) -> VolumeResult<()> {
-        self.for_each_valid_chunk(head, &mut |id, _| {
-            unneeded.remove(&id);
-        })
-    }
-
-    /// Spares the chunks of the files that are neither cached-only nor checked already.
-    fn spare_chunks_of_replicas(
-        &self,
-        heads: Vec<Oid>,
-        checked: &mut BTreeSet<Oid>,
-        unneeded: &mut HashSet<ChunkId>,
-    ) -> VolumeResult<()> {
-        for head in heads {
-            if !unneeded.is_empty() && !self.is_cached_only(&head) && checked.insert(head) {
-                self.spare_chunks(&head, unneeded)?;
-            }
-        }
-        Ok(())
     }
 
     fn delete_checked(
@@ -286,10 +243,7 @@ impl Volume {
         let chunks = self.chunks()?;
         let mut deleted = Vec::new();
         for file in batch {
-            if self.begin_container_removal(&file.sha256) {
-                let removed = self.remove_container(file, unneeded);
-                lock(&self.large.removing).remove(&file.sha256);
-                removed?;
+            if self.remove_unless_open(&file.sha256, || self.remove_container(file, unneeded))? {
                 deleted.push(file.head);
             }
         }

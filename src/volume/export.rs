@@ -7,7 +7,7 @@
 mod commits;
 mod filter;
 mod generated;
-mod graph;
+
 mod import;
 mod index;
 mod listing;
@@ -30,9 +30,8 @@ use super::view::{HeadInfo, View};
 use super::{VolumeResult, chain};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::model::record;
-use crate::model::record::git_commit;
 use crate::model::record::removal::HistoryRemovals;
+use crate::model::record::{self, git_commit};
 use crate::storage::chunk::Sha256;
 use crate::storage::chunk::pointer::parse_pointer;
 use crate::storage::git::objects::{
@@ -178,7 +177,7 @@ impl HistoryExport {
     ) -> VolumeResult<Option<String>> {
         // During a rolling upgrade, this node's earlier release served content commits as they
         // are. Clones that have such a commit must still fast-forward.
-        if let Some(served) = self.repo.get_ref(&self.store.ref_table(view)?.default)
+        if let Some(served) = self.store.shown_commit(view)?
             && self.known(served)?.is_some_and(|it| it.0 != served)
             && self.store.graph(&*self.repo).contains(content, &[served])?
         {
@@ -198,7 +197,7 @@ impl HistoryExport {
             if status != ExportStatus::Legacy {
                 return Ok(status == ExportStatus::Withholding);
             }
-            let scratch = MemoryStore::over(view.stage.clone());
+            let scratch = view.new_stage();
             let from = self.export_source(&scratch, &view.heads);
             Ok(exporter.refresh_changes(from, content, view.state)?)
         })?;

@@ -11,9 +11,8 @@ use super::inode::InodeContent;
 use super::large::STEP_BYTES;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
-use crate::base::interrupt;
 use crate::base::sync::lock;
-use crate::base::timeouts;
+use crate::base::{interrupt, timeouts};
 
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
@@ -69,10 +68,8 @@ impl Volume {
                 done => return done,
             };
             if before.replace((head, range.clone())) == Some((head, range.clone())) {
-                return Err(ContentUnavailable(
-                    "the fetched chunks were removed before the read".to_owned(),
-                )
-                .into());
+                let why = "the fetched chunks were removed before the read";
+                return Err(ContentUnavailable(why.to_owned()).into());
             }
             self.fetch_range(&head, range)?;
         }
@@ -83,18 +80,14 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails. Chunks already received are kept.
     pub fn fetch_all(&self, head: &Oid) -> VolumeResult<()> {
-        if lock(&self.large.provisional).contains_key(head) {
+        if self.is_in_one_file(head)? {
             return Ok(());
         }
-        let k = self.open_large(head)?;
-        let chunks = self.chunks()?;
-        if self.with_container(&k, |_| ())?.is_some() {
-            return Ok(());
-        }
-        for p in self.chunks_from(&k.head, 0) {
+        let (manifest, chunks) = (self.manifest_head(head)?, self.chunks()?);
+        for p in self.chunks_from(&manifest, 0) {
             let p = p?;
             if !chunks.has(&p.chunk.id) {
-                let step = p.at..k.head.len.min(p.at.saturating_add(STEP_BYTES));
+                let step = p.at..manifest.len.min(p.at.saturating_add(STEP_BYTES));
                 self.fetch_range(head, step)?;
             }
         }
@@ -106,13 +99,16 @@ impl Volume {
     /// # Errors
     /// Fails on a store error.
     pub(crate) fn may_need_fetch(&self, data: &InodeContent) -> VolumeResult<bool> {
-        let Some(head) = data.manifest() else {
-            return Ok(false);
-        };
-        if lock(&self.large.provisional).contains_key(&head) {
-            return Ok(false);
+        data.manifest()
+            .map_or(Ok(false), |head| Ok(!self.is_in_one_file(&head)?))
+    }
+
+    /// Returns whether an overlay file or a container has all content of a large file.
+    fn is_in_one_file(&self, head: &Oid) -> VolumeResult<bool> {
+        if lock(&self.large.provisional).contains_key(head) {
+            return Ok(true);
         }
-        let file = self.open_large(&head)?;
-        Ok(self.with_container(&file, |_| ())?.is_none())
+        let file = self.open_large(head)?;
+        Ok(self.with_container(&file, |_| ())?.is_some())
     }
 }

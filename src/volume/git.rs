@@ -17,7 +17,7 @@ use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::model::record::change::RecordChange;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::{MemoryStore, ObjectStore};
+use crate::storage::git::objects::ObjectStore;
 
 impl Volume {
     /// Fixes the view as a commit for git clients and points the default branch at it.
@@ -91,14 +91,14 @@ impl Volume {
         self.repo.refresh();
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;
-        let verdicts = self.call_worker(|reply| WorkerRequest::Run(Box::new(move |worker| {
-let _timer = OperationTimer::start(OperationLabel::Volume("push"));
-// The client need not wait for the follow-up commit.
-reply_to(&reply, worker.push_session().push(&updates, atomic));
-if let Err(error) = worker.promote_lfs_pointers() {
-tracing::warn!(volume = %worker.volume.name(), %error, "cannot convert pushed git-lfs pointers to large files");
-}
-})))?;
+        let verdicts = self.call_worker(|reply| WorkerRequest::run(move |worker| {
+            let _timer = OperationTimer::start(OperationLabel::Volume("push"));
+            // The client need not wait for the follow-up commit.
+            reply_to(&reply, worker.push_session().push(&updates, atomic));
+            if let Err(error) = worker.promote_lfs_pointers() {
+                tracing::warn!(volume = %worker.volume.name(), %error, "cannot convert pushed git-lfs pointers to large files");
+            }
+        }))??;
         // The pusher may look at the folder as soon as git returns.
         self.wait_for_invalidations();
         Ok(verdicts)
@@ -156,8 +156,7 @@ impl VolumeWorker<'_> {
             return Ok(());
         }
         self.commit(false)?;
-        let stage = MemoryStore::over(v.view().stage);
-        let done = self.commit_changes(None, &stage, |_, stage, _| {
+        let done = self.commit_changes(None, |_, stage, _| {
             let mut changes = Vec::new();
             for (id, dot, blob) in &pushed {
                 if let Some(head) = v.resolve_lfs_pointer(stage, blob)? {

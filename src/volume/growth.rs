@@ -89,23 +89,18 @@ impl Volume {
                     if inode.opens > 0 && self.has_fetcher() =>
                 {
                     let (old, new) = (inode.shown.blob, new.clone());
-                    self.queue_growth_check(
-                        table,
-                        GrowthCheck {
-                            ino,
-                            old,
-                            new,
-                            tail,
-                        },
-                    )?;
+                    let check = GrowthCheck {
+                        ino,
+                        old,
+                        new,
+                        tail,
+                    };
+                    self.queue_growth_check(table, check)?;
                     return Ok(GrowthOutcome::Undecided);
                 }
                 Err(error) => return Err(error),
             }
-        } else if !self
-            .read_whole(&data)?
-            .starts_with(&self.read_whole(&inode.data)?)
-        {
+        } else if !(self.read_whole(&data)?).starts_with(&self.read_whole(&inode.data)?) {
             return Ok(GrowthOutcome::Unchanged);
         }
         stale.push(self.extend_inode(table, ino, new, proven)?);
@@ -115,9 +110,9 @@ impl Volume {
     /// Reads a version without creating a file for it in the blob cache.
     fn read_whole(&self, data: &InodeContent) -> VolumeResult<Arc<Vec<u8>>> {
         match data {
-            InodeContent::Blob {
-                id, chunked: false, ..
-            } => Ok(self.repo.get(id, ObjectKind::Blob)?),
+            InodeContent::Blob { id, chunked, .. } if !chunked => {
+                Ok(self.repo.get(id, ObjectKind::Blob)?)
+            }
             _ => self.read(data, 0, u32::MAX).map(Arc::new),
         }
     }
@@ -193,10 +188,9 @@ impl Volume {
             };
             drop(table);
             let repeats = self.retry_with_fetch(|| self.repeats_tail(&check.new.blob, &check.tail));
-            let finished = self.run_on_worker(move |w| {
-                w.volume
-                    .finish_growth_check(&check, repeats.unwrap_or(false))
-            });
+            let is_prefix = repeats.unwrap_or(false);
+            let finished =
+                self.run_on_worker(move |w| w.volume.finish_growth_check(&check, is_prefix));
             if let Err(error) = finished.and_then(|done| done) {
                 tracing::debug!(%error, "cannot finish the check of a grown file");
             }
@@ -215,9 +209,8 @@ impl Volume {
             table.growth.states.insert(ino, CheckState::Failed);
         } else if table.may_extend(ino, &check.new) && table.inode(ino)?.shown.blob == check.old {
             stale.push(self.extend_inode(&mut table, ino, &check.new, check.tail.offset)?);
-            stale.extend(
-                NameChange::in_place(table.inode(ino)?, true).map(CacheInvalidation::changed),
-            );
+            let changes = NameChange::in_place(table.inode(ino)?, true);
+            stale.extend(changes.map(CacheInvalidation::changed));
         }
         let done = self.reconcile_waiting(&mut table, &mut stale);
         if !is_prefix {
@@ -235,11 +228,8 @@ impl Volume {
         let Ok(inode) = table.inode(ino) else {
             return false;
         };
-        let is_remote = inode
-            .shown
-            .versions
-            .iter()
-            .any(|v| v.content.branch != table.counters.branch);
+        let mut versions = inode.shown.versions.iter();
+        let is_remote = versions.any(|v| v.content.branch != table.counters.branch);
         let is_active = clock::now_ns().saturating_sub(inode.attr.mtime) < ACTIVE_LOG_NS;
         if !(inode.shown.name.as_bytes().ends_with(b".log") || is_remote && is_active) {
             return false;

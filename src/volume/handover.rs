@@ -25,15 +25,14 @@ use std::time::Instant;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::error::VolumeError;
+use super::error::{VolumeError, if_present};
 use super::inode::{InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::{ForgottenInode, InodeTable};
 use super::overlay_file::{OverlayFile, OverlayTimes};
 use super::preview_table::FilePreview;
 use super::recover::restore_objects;
 use super::worker::VolumeWorker;
-use super::writer::CommitWriter;
-use super::{Volume, VolumeResult};
+use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::model::record::model::{FileKind, oid_bytes};
@@ -114,10 +113,8 @@ impl Volume {
     /// Fails if the commit or the write fails. The volume then keeps running.
     pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
         self.local.hand_over()?;
-        let (result_tx, result_rx) = sync_channel(1);
         let (thaws, frozen) = sync_channel::<()>(0);
-        self.queue_on_worker(move |w| w.freeze(&result_tx, &frozen))?;
-        result_rx.recv().map_err(|_| VolumeError::Stopped)??;
+        self.call_worker(|reply| WorkerRequest::run(move |w| w.freeze(&reply, &frozen)))??;
         Ok(FrozenVolume { _thaws: thaws })
     }
 
@@ -126,37 +123,22 @@ impl Volume {
         let (id, chunked) = (i.shown.blob, i.shown.kind == FileKind::Large);
         // A merge result may exist only in the memory of the current process.
         let is_stored = || Ok::<_, VolumeError>(!i.removed && self.is_stored(&id)?);
+        let blob = |id, len, chunked| HandoverContent::Blob { id, len, chunked };
         Ok(match &i.data {
             InodeContent::None => HandoverContent::None,
             InodeContent::Preview(preview) => HandoverContent::Preview(preview.as_ref().clone()),
-            InodeContent::Blob { id, len, chunked } => HandoverContent::Blob {
-                id: *id,
-                len: *len,
-                chunked: *chunked,
-            },
+            InodeContent::Blob { id, len, chunked } => blob(*id, *len, *chunked),
             InodeContent::Memory(m) => {
                 match !chunked && id_of(ObjectKind::Blob, m) == id && is_stored()? {
-                    true => HandoverContent::Blob {
-                        id,
-                        len: m.len() as u64,
-                        chunked,
-                    },
+                    true => blob(id, m.len() as u64, chunked),
                     false => HandoverContent::Inline(m.as_ref().clone()),
                 }
             }
             InodeContent::Overlay(s) => match s.container_id() {
                 Some((_, head)) if i.passthrough.is_some() => HandoverContent::Container(head),
-                Some((_, head)) => HandoverContent::Blob {
-                    id: head,
-                    len: s.len(),
-                    chunked: true,
-                },
+                Some((_, head)) => blob(head, s.len(), true),
                 None if i.opens == 0 && i.passthrough.is_none() && is_stored()? => {
-                    HandoverContent::Blob {
-                        id,
-                        len: s.len(),
-                        chunked,
-                    }
+                    blob(id, s.len(), chunked)
                 }
                 None => HandoverContent::Overlay {
                     number: s.number,
@@ -200,9 +182,7 @@ impl Volume {
                 Some(s) => InodeContent::Overlay(s),
                 None => {
                     tracing::error!(ino = i.ino, %head, "a container that was open for passthrough is missing after the restart");
-                    let (len, chunked) = (self.manifest_head(&head)?.len, true);
-                    let id = head;
-                    InodeContent::Blob { id, len, chunked }
+                    InodeContent::stored(FileKind::Large, head, self.manifest_head(&head)?.len)
                 }
             },
         })
@@ -253,21 +233,15 @@ impl Volume {
 
     /// Deletes the handover file, if present.
     pub(super) fn remove_handover_file(&self) {
-        match fs::remove_file(self.dir().join(FILE)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(error = %e, "cannot delete the old handover file");
-            }
-            _ => {}
+        if let Err(e) = if_present(fs::remove_file(self.dir().join(FILE))) {
+            tracing::warn!(error = %e, "cannot delete the old handover file");
         }
     }
 }
 
 impl VolumeWorker<'_> {
     fn freeze(&mut self, result_tx: &SyncSender<VolumeResult<()>>, frozen: &Receiver<()>) {
-        self.prehash.cancel();
-        let done = self.commit(true).and_then(|()| self.flush_held());
-        self.prehash.cancel();
-        let done = done.and_then(|()| self.write_table());
+        let done = self.commit_for_exit().and_then(|()| self.write_table());
         let stays = done.is_ok();
         if result_tx.try_send(done).is_ok() && stays {
             // Blocks until the `FrozenVolume` guard is dropped.
@@ -293,12 +267,7 @@ impl VolumeWorker<'_> {
             heads: heads.collect(),
             by_id: table.by_id.iter().map(|(id, ino)| (*id, *ino)).collect(),
             stale: table.stale.iter().cloned().collect(),
-            forgotten: table
-                .forgotten
-                .iter()
-                .rev()
-                .map(|(id, f)| (*id, *f))
-                .collect(),
+            forgotten: Vec::from_iter(table.forgotten.iter().rev().map(|(id, f)| (*id, *f))),
             next_ino: table.next_ino,
             next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
             inodes: table.inodes.values().count(),

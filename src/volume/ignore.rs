@@ -16,24 +16,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use gix::bstr::ByteSlice;
-use gix::glob::pattern::Case;
-use gix::glob::{Pattern, wildmatch};
+use gix::glob::Pattern;
 use lru::LruCache;
 
-use self::text::decode_rules;
+use self::text::{decode_rules, last_match};
 use super::error::VolumeError;
 use super::inode::{InodeContent, InodeNumber};
 use super::inode_table::InodeTable;
 use super::local::{LocalParent, StagedFile, local_error};
 use super::paths::ViewPathResolver;
 use super::{Volume, VolumeResult};
-use crate::base::id::FileId;
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
-use crate::model::merge::visible;
-use crate::model::merge::visible::EntryRole;
+use crate::model::merge::visible::{self, EntryRole};
 use crate::model::record::model::FileKind;
 
 pub(super) const LOCAL_RULES_FILE: &str = ".cellfsignore";
@@ -80,20 +77,8 @@ fn is_ignored(files: &[IgnoreFile], names: &[EntryName], is_dir: bool) -> bool {
         // The last matching pattern of the deepest file decides.
         let verdict = files.iter().find_map(|(depth, patterns)| {
             let below = names.get(*depth..len).filter(|it| !it.is_empty())?;
-            let path = below
-                .iter()
-                .map(EntryName::as_bytes)
-                .collect::<Vec<_>>()
-                .join(&b'/');
-            patterns.iter().rfind(|pattern| {
-                pattern.matches_repo_relative_path(
-                    path.as_bstr(),
-                    path.rfind_byte(b'/').map(|slash| slash + 1),
-                    Some(is_dir || len < names.len()),
-                    Case::Sensitive,
-                    wildmatch::Mode::NO_MATCH_SLASH_LITERAL,
-                )
-            })
+            let path = VolumePath::from_names(below);
+            last_match(patterns, path.as_bytes(), is_dir || len < names.len())
         });
         verdict.is_some_and(|pattern| !pattern.is_negative())
     })
@@ -184,10 +169,8 @@ impl Volume {
         drop(table);
         let mut files = Vec::new();
         for (height, content) in contents {
-            files.push((
-                names.len().saturating_sub(height),
-                self.parse_ignore_file(&content)?,
-            ));
+            let depth = names.len().saturating_sub(height);
+            files.push((depth, self.parse_ignore_file(&content)?));
         }
         names.push(name.clone());
         Ok(is_ignored(&files, &names, is_dir))
@@ -264,9 +247,9 @@ impl Volume {
             VolumeResult::Ok(Arc::new(lines.map(|line| line.0).collect()))
         };
         let mut parsed = lock(&self.ignore_cache.parsed);
-        Ok(parsed
-            .try_get_or_insert(blake3::hash(&text), parse)?
-            .clone())
+        parsed
+            .try_get_or_insert(blake3::hash(&text), parse)
+            .cloned()
     }
 }
 

@@ -62,6 +62,12 @@ pub enum InodeContent {
 }
 
 impl InodeContent {
+    /// Returns the stored content of a version of the given kind.
+    pub(super) fn stored(kind: FileKind, id: Oid, len: u64) -> Self {
+        let chunked = kind == FileKind::Large;
+        Self::Blob { id, len, chunked }
+    }
+
     /// Size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
@@ -89,6 +95,14 @@ impl InodeContent {
         match self {
             Self::Blob { id, chunked, .. } if *chunked => Some(*id),
             Self::Preview(preview) => Some(preview.base_head),
+            _ => None,
+        }
+    }
+
+    /// Returns the overlay file, if the content is in one.
+    pub(super) fn overlay(&self) -> Option<&Arc<OverlayFile>> {
+        match self {
+            Self::Overlay(file) => Some(file),
             _ => None,
         }
     }
@@ -339,10 +353,9 @@ impl VolumeInode {
             id: self.id(),
             base: self.shown.versions.iter().map(|v| v.content).collect(),
             // The kind tells recovery whether `blob` is a manifest head.
-            kind: if blob.is_null() {
-                self.kind
-            } else {
-                self.shown.kind
+            kind: match blob.is_null() {
+                true => self.kind,
+                false => self.shown.kind,
             },
             blob,
         }
@@ -405,11 +418,7 @@ impl VolumeInode {
     pub fn unbind(&mut self, dir: InodeNumber, name: &EntryName) {
         if let Some(at) = self.find_other(dir, name) {
             self.other_names.swap_remove(at);
-        } else if self
-            .place
-            .as_ref()
-            .is_some_and(|(d, n)| *d == dir && n == name)
-        {
+        } else if matches!(&self.place, Some((d, n)) if *d == dir && n == name) {
             self.place = None;
             if let Some(next) = self.other_names.pop() {
                 self.assign_primary_name(next);
@@ -426,12 +435,12 @@ impl VolumeInode {
     /// Iterates over the dots of the inode's versions and link records.
     pub fn dots_mut(&mut self) -> impl Iterator<Item = &mut Dot> {
         let links = self.other_names.iter_mut().flat_map(|o| &mut o.link);
-        let all = self
+        let own = self
             .shown
             .versions
             .iter_mut()
             .chain(&mut self.shown.link_records);
-        all.chain(links)
+        own.chain(links)
             .flat_map(|v| [&mut v.content, &mut v.location])
     }
 

@@ -18,12 +18,13 @@ use super::growth_checks::GrowthChecks;
 use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
 use super::local::waiting::WaitingFiles;
 use super::name_change::NameChange;
+use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::merge::visible::{EntryRole, VisibleEntry, default_mode};
 use crate::model::record::cache::TrieCache;
 use crate::model::record::change::RecordChange;
 use crate::model::record::model::{FileKind, oid_bytes};
@@ -302,12 +303,15 @@ impl InodeTable {
         self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
     }
 
+    /// Returns the overlay file of an inode, if it has one.
+    pub(super) fn overlay_of(&self, ino: InodeNumber) -> Option<&Arc<OverlayFile>> {
+        self.inodes.get(&ino)?.data.overlay()
+    }
+
     /// Marks a name as differing from the view since a journal entry.
     pub fn set_child(&mut self, dir: InodeNumber, name: EntryName, child: ChildEntry) {
-        self.overrides
-            .entry(child.since())
-            .or_default()
-            .push((dir, name.clone()));
+        let names = self.overrides.entry(child.since()).or_default();
+        names.push((dir, name.clone()));
         if let Some(d) = self.inodes.get_mut(&dir) {
             d.children.insert(name, child);
         }
@@ -334,21 +338,13 @@ impl InodeTable {
     /// Frees the in-memory content of a closed, committed file. The caller must have checked that
     /// the content equals the inode's blob.
     fn free_buffer(&mut self, ino: InodeNumber) {
-        let Some(i) = self.inodes.get_mut(&ino) else {
-            return;
-        };
-        let id = i.shown.blob;
-        let clean = i.dirty.is_none() && !i.is_new && !i.removed && i.opens == 0;
-        let len = match &i.data {
-            InodeContent::Memory(bytes) if clean => bytes.len() as u64,
-            _ => return,
-        };
-        // A merge result exists only in the view's stage and cannot be reread from the store.
-        if self.committing.contains(&ino) || self.view.stage.staged(&id).is_some() {
-            return;
+        if let Some(i) = self.inodes.get_mut(&ino) && let InodeContent::Memory(bytes) = &i.data
+&& i.dirty.is_none() && !i.is_new && !i.removed && i.opens == 0 && !self.committing.contains(&ino)
+// A merge result exists only in the view's stage and cannot be reread from the store.
+&& self.view.stage.staged(&i.shown.blob).is_none()
+        {
+            i.data = InodeContent::stored(i.shown.kind, i.shown.blob, bytes.len() as u64);
         }
-        let chunked = i.shown.kind == FileKind::Large;
-        i.data = InodeContent::Blob { id, len, chunked };
     }
 
     /// Frees an inode's buffer if the buffer is still `written`, which was committed as `blob`.
@@ -358,26 +354,23 @@ impl InodeTable {
         written: &InodeContent,
         blob: Oid,
     ) {
-        let matches = |i: &VolumeInode| match (&i.data, written) {
-            (InodeContent::Memory(now), InodeContent::Memory(then)) => Arc::ptr_eq(now, then),
-            _ => false,
-        };
-        let i = self.inodes.get(&ino);
-        if i.is_some_and(|i| i.shown.blob == blob && matches(i)) {
+        if let Some(i) = self.inodes.get(&ino).filter(|i| i.shown.blob == blob)
+            && let (InodeContent::Memory(now), InodeContent::Memory(then)) = (&i.data, written)
+            && Arc::ptr_eq(now, then)
+        {
             self.free_buffer(ino);
         }
     }
 
     /// Frees the buffer of a file that was committed while still open.
     pub fn free_buffer_after_close(&mut self, ino: InodeNumber) {
-        let matches = |i: &VolumeInode| match &i.data {
-            InodeContent::Memory(m) if i.dirty.is_none() && i.opens == 0 => {
-                let merged = self.view.stage.staged(&i.shown.blob).is_some();
-                !merged && id_of(ObjectKind::Blob, m) == i.shown.blob
-            }
-            _ => false,
-        };
-        if self.inodes.get(&ino).is_some_and(matches) {
+        if let Some(i) = self.inodes.get(&ino)
+            && let InodeContent::Memory(bytes) = &i.data
+            && i.dirty.is_none()
+            && i.opens == 0
+            && self.view.stage.staged(&i.shown.blob).is_none()
+            && id_of(ObjectKind::Blob, bytes) == i.shown.blob
+        {
             self.free_buffer(ino);
         }
     }
@@ -385,10 +378,7 @@ impl InodeTable {
     /// Removes an idle inode, then any ancestors that become idle.
     pub fn drop_if_idle(&mut self, ino: InodeNumber) {
         let mut at = ino;
-        loop {
-            let Some(i) = self.inodes.get(&at) else {
-                return;
-            };
+        while let Some(i) = self.inodes.get(&at) {
             let bound_by_journal = i.places().any(|(d, n)| {
                 let c = self.inodes.get(&d).and_then(|d| d.children.get(n));
                 c.is_some_and(|c| c.since() > 0)
@@ -461,10 +451,8 @@ impl InodeTable {
     }
 
     pub(super) fn is_being_written(&self, ino: InodeNumber) -> bool {
-        let unsettled = self
-            .inodes
-            .get(&ino)
-            .is_some_and(|i| (i.dirty.is_some() || i.is_new) && !i.removed);
+        let is_unsettled = |i: &VolumeInode| (i.dirty.is_some() || i.is_new) && !i.removed;
+        let unsettled = self.inodes.get(&ino).is_some_and(is_unsettled);
         unsettled || self.committing.contains(&ino) || self.touched.contains(&ino)
     }
 
@@ -556,16 +544,6 @@ pub fn stable_ino(s: &VisibleEntry) -> InodeNumber {
     let mut b = [0; 8];
     h.finalize_xof().fill(&mut b);
     (u64::from_le_bytes(b) >> 1).max(ROOT_INO + 1)
-}
-
-/// Default permission bits by kind.
-#[must_use]
-pub fn default_mode(kind: FileKind) -> u32 {
-    match kind {
-        FileKind::Dir | FileKind::Gitlink => 0o755,
-        FileKind::Symlink => 0o777,
-        _ => 0o644,
-    }
 }
 
 fn root_inode() -> VolumeInode {

@@ -24,11 +24,8 @@ impl VolumeWorker<'_> {
     fn summarize_journal(&self, view: &View) -> (u64, Vec<JournalEntry>) {
         // Read `last` first, so an entry appended between the two reads has a larger number.
         let last = self.volume.journal.last();
-        let waiting = self
-            .volume
-            .repo
-            .held_backlog()
-            .map_or(u64::MAX, |w| w.entry);
+        let backlog = self.volume.repo.held_backlog();
+        let waiting = backlog.map_or(u64::MAX, |it| it.entry);
         let table = self.volume.lock();
         // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
         // `last`, which may still land in the segment being closed.

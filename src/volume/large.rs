@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use gix::bstr::ByteSlice;
 use lru::LruCache;
 
-use super::blobs::read_at;
+use super::blobs::{descriptor_cache, read_at};
 use super::error::{ContentUnavailable, VolumeError};
 use super::inode::{InodeContent, InodeNumber};
 use super::overlay_file::OverlayFile;
@@ -32,32 +32,29 @@ use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR};
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::base::{descriptors, sys};
+use crate::base::sys;
 use crate::model::record::attributes::is_attributes_file;
 use crate::model::record::model::{FileKind, FileVersion, Record};
-use crate::storage::chunk;
-use crate::storage::chunk::manifest;
 use crate::storage::chunk::manifest::{
-    ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
+    self, ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
 };
-use crate::storage::chunk::pointer;
-use crate::storage::chunk::pointer::POINTER_BYTES_MAX;
+use crate::storage::chunk::pointer::{self, POINTER_BYTES_MAX};
 use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{ChunkId, ChunkedFile, Sha256, cut};
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore, id_of};
+use crate::storage::chunk::{self, ChunkId, ChunkedFile, Sha256, cut};
+use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
 /// Capacity of the cache of parsed manifest heads and open containers.
 const OPEN_FILES_MAX: usize = 64;
 /// Capacity of the cache of recently read chunks, which serves sequential reads.
-const CACHED_CHUNKS_MAX: usize = 8;
+const CACHED_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(8).expect("not zero");
 /// Bytes requested per step when fetching a whole file.
 pub(super) const STEP_BYTES: u64 = 64 << 20;
 /// A copy starts its writeback after each step of this size.
 const WRITEBACK_BYTES: u64 = 16 << 20;
 /// Maximum number of remembered fetch failures.
-const FAILED_MAX: usize = 256;
+const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 
 /// Fetches missing large-file content from peers.
 pub trait ContentFetcher: Send + Sync {
@@ -140,30 +137,21 @@ pub(super) struct LargeFileState {
     pub(super) reported_view: Mutex<Option<View>>,
 }
 
-impl std::fmt::Debug for LargeFileState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LargeFileState").finish_non_exhaustive()
-    }
-}
-
 impl LargeFileState {
     pub(super) fn new(threshold: u64) -> Self {
-        let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Self {
             threshold,
             store: Mutex::default(),
             fetcher: OnceLock::new(),
-            open_files: Mutex::new(LruCache::new(n(descriptors::cache_capacity(
-                OPEN_FILES_MAX,
-            )))),
-            chunk_cache: Mutex::new(LruCache::new(n(CACHED_CHUNKS_MAX))),
+            open_files: Mutex::new(descriptor_cache(OPEN_FILES_MAX)),
+            chunk_cache: Mutex::new(LruCache::new(CACHED_CHUNKS_MAX)),
             claimed: Mutex::default(),
             removing: Mutex::default(),
             provisional: Mutex::default(),
             container_candidates: Mutex::default(),
             superseded: Mutex::default(),
             has_duplicates: AtomicBool::new(false),
-            failed: Mutex::new(LruCache::new(n(FAILED_MAX))),
+            failed: Mutex::new(LruCache::new(FAILED_MAX)),
             reported_view: Mutex::default(),
         }
     }
@@ -181,15 +169,19 @@ impl LargeFileState {
     }
 }
 
+fn object_kind(node: ManifestNodeKind) -> ObjectKind {
+    match node {
+        ManifestNodeKind::Blob => ObjectKind::Blob,
+        ManifestNodeKind::Tree => ObjectKind::Tree,
+    }
+}
+
 /// Writes a manifest's nodes to a stage and returns the id of the manifest head.
 pub(super) fn put_manifest(
     stage: &dyn ObjectStore,
     chunked_file: &ChunkedFile,
 ) -> Result<Oid, ObjectError> {
-    let mut put = |kind, bytes| match kind {
-        ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
-        ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, bytes),
-    };
+    let mut put = |kind, bytes| stage.put(object_kind(kind), bytes);
     Ok(manifest::write(chunked_file, &mut put)?.0)
 }
 
@@ -199,27 +191,18 @@ pub(super) fn read_manifest_node(
     id: &Oid,
     kind: ManifestNodeKind,
 ) -> Result<Arc<Vec<u8>>, ObjectError> {
-    let bytes = objs.get(
-        id,
-        match kind {
-            ManifestNodeKind::Blob => ObjectKind::Blob,
-            ManifestNodeKind::Tree => ObjectKind::Tree,
-        },
-    )?;
+    let bytes = objs.get(id, object_kind(kind))?;
     if bytes.len() > NODE_BYTES_MAX {
-        return Err(malformed(
-            *id,
-            "the manifest node exceeds the size limit".to_owned(),
-        ));
+        return Err(malformed(*id, "the manifest node exceeds the size limit"));
     }
     Ok(bytes)
 }
 
-fn malformed(id: Oid, why: String) -> ObjectError {
+fn malformed(id: Oid, why: impl ToString) -> ObjectError {
     ObjectError::Malformed {
         id,
         expected: "a manifest",
-        why,
+        why: why.to_string(),
     }
 }
 
@@ -239,11 +222,9 @@ fn sets_copies(objects: &dyn ObjectStore, record: &Record) -> bool {
         let text = objects.get(&version.blob, ObjectKind::Blob);
         text.is_ok_and(|text| text.contains_str(COPIES_ATTRIBUTE))
     };
+    let has_attributes = || record.name_entry().is_some_and(|p| is_attributes_file(&p));
     record.fields.xattrs.contains_key(COPIES_XATTR)
-        || record
-            .name_entry()
-            .is_some_and(|place| is_attributes_file(&place))
-            && record.all_versions().any(mentions)
+        || has_attributes() && record.all_versions().any(mentions)
 }
 
 /// Returns the manifest heads of a record's large versions, starting with the visible version.
@@ -309,9 +290,14 @@ impl Volume {
     /// [`Volume::take_large_file_changes`].
     pub(super) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {
         let reported = lock(&self.large.reported_view).clone();
+        self.large_files_since(reported.as_ref())
+    }
+
+    /// Returns the manifest heads in the records that differ from `before`.
+    pub(super) fn large_files_since(&self, before: Option<&View>) -> VolumeResult<BTreeSet<Oid>> {
         let mut heads = BTreeSet::new();
         self.store
-            .visit_changed_records(reported.as_ref(), &self.view(), |_, _, record| {
+            .visit_changed_records(before, &self.view(), |_, _, record| {
                 heads.extend(manifest_heads(record));
             })?;
         Ok(heads)
@@ -326,29 +312,26 @@ impl Volume {
         let mut reported = lock(&self.large.reported_view);
         let view = self.view();
         let mut heads: BTreeMap<Oid, [Option<Oid>; 2]> = BTreeMap::new();
-        let (mut files, mut paths_changed) = (Vec::new(), reported.is_none());
-        let mut mentions_copies = false;
+        let mut changes = LargeFileChanges::default();
         self.store
             .visit_changed_records(reported.as_ref(), &view, |id, old, new| {
-                let rows = [old, new];
-                paths_changed |= affects_other_paths(rows);
-                mentions_copies |= rows[1].is_some_and(|record| sets_copies(&*view.stage, record));
-                let [was, now] = rows.map(manifest_heads);
+                changes.paths_changed |= affects_other_paths([old, new]);
+                changes.mentions_copies |= new.is_some_and(|it| sets_copies(&*view.stage, it));
+                let [was, now] = [old, new].map(manifest_heads);
                 if !was.is_empty() || !now.is_empty() {
-                    files.push((id, now.clone()));
+                    changes.files.push((id, now.clone()));
                 }
                 for head in now {
                     let over = was.first().filter(|_| !was.contains(&head)).copied();
                     let of = heads.entry(head).or_default();
-                    let small = rows[0]
-                        .and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
+                    let small =
+                        old.and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
                     *of = [of[0].or(over), of[1].or_else(|| Some(small?.blob))];
                 }
             })?;
-        let mut out = Vec::new();
         for (head, [replaces, outgrows]) in heads {
             match self.missing_chunks(&head, 1) {
-                Ok(missing) => out.push(NewLargeFile {
+                Ok(missing) => changes.added.push(NewLargeFile {
                     head,
                     is_incomplete: !missing.is_empty(),
                     replaces,
@@ -361,13 +344,8 @@ impl Volume {
                 Err(e) => return Err(e),
             }
         }
-        *reported = Some(view);
-        Ok(LargeFileChanges {
-            added: out,
-            files,
-            paths_changed,
-            mentions_copies,
-        })
+        changes.paths_changed |= reported.replace(view).is_none();
+        Ok(changes)
     }
 
     /// If `blob` is a git-lfs pointer to a local container, stages the manifest and returns the
@@ -377,10 +355,8 @@ impl Volume {
         stage: &dyn ObjectStore,
         blob: &Oid,
     ) -> VolumeResult<Option<Oid>> {
-        if stage
-            .find(blob)?
-            .is_none_or(|o| o.data.len() >= POINTER_BYTES_MAX)
-        {
+        let is_short = |object: GitObject| object.data.len() < POINTER_BYTES_MAX;
+        if !stage.find(blob)?.is_some_and(is_short) {
             return Ok(None);
         }
         let text = stage.get(blob, ObjectKind::Blob)?;
@@ -548,10 +524,8 @@ impl Volume {
                 io::Error::other("cannot store a chunk")
             })
         });
-        let chunked_file = match (chunked_file, failed) {
-            (_, Some(e)) => return Err(e.into()),
-            (chunked_file, None) => chunked_file?,
-        };
+        failed.map_or(Ok(()), Err)?;
+        let chunked_file = chunked_file?;
         chunks.flush()?;
         Ok(chunked_file)
     }
@@ -578,7 +552,7 @@ impl Volume {
             return Ok(k.clone());
         }
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
-        let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e.to_string()))?;
+        let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e))?;
         let k = Arc::new(OpenLargeFile {
             id: *id,
             head,
@@ -610,11 +584,8 @@ impl Volume {
         if at >= end {
             return Ok(Vec::new());
         }
-        {
-            let file = read_lock(&k.file);
-            if let Some(f) = &*file {
-                return read_at(f, at, end - at);
-            }
+        if let Some(file) = &*read_lock(&k.file) {
+            return read_at(file, at, end - at);
         }
         let chunks = self.chunks()?;
         if let Some(bytes) = self.with_container(&k, |f| read_at(f, at, end - at))? {
@@ -626,12 +597,10 @@ impl Volume {
         while at + (out.len() as u64) < end
             && let Some(p) = places.next().transpose()?
         {
+            let (head, range) = (*id, at..end);
             let bytes = self.read_chunk(&chunks, &p).map_err(|e| match e {
-                VolumeError::Chunks(ChunkError::Missing(_)) => VolumeError::ContentMissing {
-                    head: *id,
-                    range: at..end,
-                },
-                e => e,
+                ChunkError::Missing(_) => VolumeError::ContentMissing { head, range },
+                e => e.into(),
             })?;
             let from = usize::try_from(at + out.len() as u64 - p.at).unwrap_or(usize::MAX);
             let to = usize::try_from(end - p.at).unwrap_or(usize::MAX);
@@ -667,7 +636,11 @@ impl Volume {
         done.expect("it is a container")
     }
 
-    fn read_chunk(&self, chunks: &ChunkStore, p: &PositionedChunk) -> VolumeResult<Arc<Vec<u8>>> {
+    fn read_chunk(
+        &self,
+        chunks: &ChunkStore,
+        p: &PositionedChunk,
+    ) -> Result<Arc<Vec<u8>>, ChunkError> {
         let id = p.chunk.id;
         if let Some(bytes) = lock(&self.large.chunk_cache).get(&id) {
             return Ok(bytes.clone());
@@ -675,11 +648,11 @@ impl Volume {
         let bytes = match chunks.read(&id) {
             Ok(Some(bytes)) => bytes,
             // A damaged chunk is fetched again like a missing chunk.
-            Ok(None) | Err(ChunkError::Damaged(_)) => return Err(ChunkError::Missing(id).into()),
-            Err(e) => return Err(e.into()),
+            Ok(None) | Err(ChunkError::Damaged(_)) => return Err(ChunkError::Missing(id)),
+            Err(e) => return Err(e),
         };
         if bytes.len() != p.chunk.len as usize {
-            return Err(ChunkError::Mismatch(id).into());
+            return Err(ChunkError::Mismatch(id));
         }
         let bytes = Arc::new(bytes);
         lock(&self.large.chunk_cache).put(id, bytes.clone());
@@ -763,18 +736,13 @@ impl Volume {
         lock(&self.large.provisional).insert(head, s.clone());
         Ok((FileKind::Large, head))
     }
-
-    /// Drops the entries of [`Self::store_provisionally`] once the chunk store has the content.
-    pub(super) fn clear_provisional(&self) {
-        lock(&self.large.provisional).clear();
-    }
 }
 
 impl From<manifest::ManifestReadError<ObjectError>> for VolumeError {
     fn from(e: manifest::ManifestReadError<ObjectError>) -> Self {
         match e {
             manifest::ManifestReadError::Get(e) => e.into(),
-            manifest::ManifestReadError::Bad(id, e) => malformed(id, e.to_string()).into(),
+            manifest::ManifestReadError::Bad(id, e) => malformed(id, e).into(),
         }
     }
 }

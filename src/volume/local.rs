@@ -30,14 +30,14 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
-
-pub(crate) use self::staging::StagedFile;
 use super::VolumeResult;
-use super::error::VolumeError;
+use super::error::{VolumeError, if_present};
 use super::inode::InodeNumber;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::sync::{lock, read_lock, write_lock};
+
+pub(crate) use self::staging::StagedFile;
 
 /// The three top bits, set together only in the numbers of local inodes.
 const RANGE: InodeNumber = 7 << 61;
@@ -151,11 +151,21 @@ fn parse_directory_id(name: &OsStr) -> Option<FileId> {
     })
 }
 
-/// Turns "not found" into `None`.
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
+impl LocalInode {
+    fn descriptor_mut(&mut self, write: bool) -> &mut Option<Arc<File>> {
+        match write {
+            true => &mut self.writer,
+            false => &mut self.reader,
+        }
+    }
+
+    /// The link of a parked file is no name in the folder.
+    fn stat(&self, ino: InodeNumber, metadata: Metadata) -> LocalStat {
+        LocalStat {
+            ino,
+            nlink: metadata.nlink().saturating_sub(self.is_parked.into()),
+            metadata,
+        }
     }
 }
 
@@ -181,11 +191,7 @@ impl LocalInodeTable {
         if !inode.names.contains(name) {
             inode.names.push(name.clone());
         }
-        LocalStat {
-            ino,
-            nlink: metadata.nlink().saturating_sub(inode.is_parked.into()),
-            metadata,
-        }
+        inode.stat(ino, metadata)
     }
 
     fn remove_if_unused(&mut self, ino: InodeNumber) {
@@ -236,10 +242,8 @@ impl LocalTree {
         if table.inodes.is_empty() {
             return if_present(fs::remove_file(path)).map(drop);
         }
-        fs::write(
-            path,
-            postcard::to_stdvec(&*table).map_err(io::Error::other)?,
-        )
+        let bytes = postcard::to_stdvec(&*table).map_err(io::Error::other)?;
+        fs::write(path, bytes)
     }
 
     /// Returns whether the volume has no local path.
@@ -377,12 +381,7 @@ impl LocalTree {
                 }
             },
         };
-        let metadata = metadata.map_err(local_error)?;
-        Ok(LocalStat {
-            ino,
-            nlink: metadata.nlink().saturating_sub(inode.is_parked.into()),
-            metadata,
-        })
+        Ok(inode.stat(ino, metadata.map_err(local_error)?))
     }
 
     /// Returns the directory that holds an inode.

@@ -17,15 +17,12 @@ pub struct NamedFile {
 
 impl From<&VisibleEntry> for NamedFile {
     fn from(shown: &VisibleEntry) -> Self {
-        let kind = if shown.kind == FileKind::Gitlink {
-            FileKind::Dir
-        } else {
-            shown.kind.posix_kind()
+        let kind = match shown.kind {
+            FileKind::Gitlink => FileKind::Dir,
+            other => other.posix_kind(),
         };
-        Self {
-            id: shown.id(),
-            kind,
-        }
+        let id = shown.id();
+        Self { id, kind }
     }
 }
 

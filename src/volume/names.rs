@@ -5,17 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::VolumeResult;
 use super::error::VolumeError;
-use super::inode::ROOT_INO;
 use super::inode::{
-    ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, SubdirCount, VolumeInode, attr_of,
+    ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, ROOT_INO, SubdirCount,
+    VolumeInode, attr_of,
 };
-use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupContext};
+use super::inode_table::{
+    CacheInvalidation, InodeTable, ListedEntry, LookupContext, PendingChange,
+};
 use super::preview_table::ShownPreview;
+use super::submodule::in_folder;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::merge::visible::{self, EntryRole, VersionRef, VisibleEntry};
 use crate::model::record::RecordStore;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::manifest;
@@ -32,19 +35,30 @@ impl InodeTable {
         dir: InodeNumber,
         name: &EntryName,
     ) -> Result<Option<InodeNumber>, VolumeError> {
-        let d = self.inode(dir)?;
-        if d.kind != FileKind::Dir {
-            return Err(VolumeError::NotDir);
-        }
+        let d = self.directory(dir)?;
         match d.children.get(name) {
             Some(ChildEntry::Bound { ino, .. }) => return Ok(Some(*ino)),
             Some(ChildEntry::Absent { .. }) => return Ok(None),
             None => {}
         }
-        let src = RecordStore::new(&*self.view.stage, cx.cache);
-        let found = visible::lookup(src, &self.view.state, &d.shown.dirs, name)?;
-        let found = found.and_then(super::submodule::in_folder);
+        let found = self.entry_in_view(cx, d, name)?;
         found.map(|s| self.bind(cx, dir, s)).transpose()
+    }
+
+    fn directory(&self, ino: InodeNumber) -> VolumeResult<&VolumeInode> {
+        let dir = Some(self.inode(ino)?).filter(|i| i.kind == FileKind::Dir);
+        dir.ok_or(VolumeError::NotDir)
+    }
+
+    /// Returns the entry that the view has at a name, as the folder shows it.
+    fn entry_in_view(
+        &self,
+        cx: LookupContext<'_>,
+        dir: &VolumeInode,
+        name: &EntryName,
+    ) -> VolumeResult<Option<VisibleEntry>> {
+        let src = RecordStore::new(&*self.view.stage, cx.cache);
+        Ok(visible::lookup(src, &self.view.state, &dir.shown.dirs, name)?.and_then(in_folder))
     }
 
     /// Refreshes the root inode from the root's record if the view has changed. The root has
@@ -56,12 +70,9 @@ impl InodeTable {
         let state = self.view.state;
         let record = state.record(RecordStore::new(&*self.view.stage, cx.cache), FileId::ROOT)?;
         // Uncommitted local changes are newer than the view.
-        let has_pending = self
-            .pending
-            .iter()
-            .any(|p| p.change.id() == Some(FileId::ROOT));
+        let is_of_root = |p: &PendingChange| p.change.id() == Some(FileId::ROOT);
         if let Some(r) = record
-            && !has_pending
+            && !self.pending.iter().any(is_of_root)
             && let Some(i) = self.inodes.get_mut(&ROOT_INO)
         {
             let f = &r.fields;
@@ -98,50 +109,30 @@ impl InodeTable {
     ///
     /// # Errors
     /// Fails with `NotDir`, or on an object store error.
-    pub fn list(
-        &self,
-        cx: LookupContext<'_>,
-        dir: InodeNumber,
-    ) -> Result<Vec<ListedEntry>, VolumeError> {
-        let d = self.inode(dir)?;
-        if d.kind != FileKind::Dir {
-            return Err(VolumeError::NotDir);
-        }
+    pub fn list(&self, cx: LookupContext<'_>, dir: InodeNumber) -> VolumeResult<Vec<ListedEntry>> {
+        let d = self.directory(dir)?;
         let src = RecordStore::new(&*self.view.stage, cx.cache);
         let mut out = BTreeMap::new();
-        for s in visible::list(src, &self.view.state, &d.shown.dirs)? {
-            if let Some(s) = super::submodule::in_folder(s) {
-                out.insert(
-                    s.name.clone(),
-                    ListedEntry {
-                        name: s.name.clone(),
-                        kind: s.kind,
-                        ino: None,
-                        shown: Some(s),
-                    },
-                );
-            }
+        let entries = visible::list(src, &self.view.state, &d.shown.dirs)?;
+        for s in entries.into_iter().filter_map(in_folder) {
+            out.insert(s.name.clone(), (s.kind, None, Some(s)));
         }
         // The table's entries take precedence over the view.
         for (name, child) in &d.children {
-            match child {
-                ChildEntry::Absent { .. } => {
-                    out.remove(name);
-                }
-                ChildEntry::Bound { ino, .. } => {
-                    if let Some(i) = self.inodes.get(ino) {
-                        let l = ListedEntry {
-                            name: name.clone(),
-                            kind: i.kind,
-                            ino: Some(*ino),
-                            shown: None,
-                        };
-                        out.insert(name.clone(), l);
-                    }
-                }
+            if let ChildEntry::Bound { ino, .. } = child {
+                let bound = self.inodes.get(ino).map(|i| (i.kind, Some(*ino), None));
+                out.extend(bound.map(|it| (name.clone(), it)));
+            } else {
+                out.remove(name);
             }
         }
-        Ok(out.into_values().collect())
+        let listed = |(name, (kind, ino, shown))| ListedEntry {
+            name,
+            kind,
+            ino,
+            shown,
+        };
+        Ok(out.into_iter().map(listed).collect())
     }
 
     /// Binds a view entry to an inode, reusing the file's previous inode if possible.
@@ -155,12 +146,7 @@ impl InodeTable {
         s: VisibleEntry,
     ) -> Result<InodeNumber, VolumeError> {
         let name = s.name.clone();
-        let id = s
-            .dirs
-            .first()
-            .copied()
-            .or_else(|| s.versions.first().map(|v| v.id));
-        let id = id.unwrap_or_default();
+        let id = s.id();
         let known = self.by_id.get(&id).copied();
         if let Some(ino) = known.filter(|k| self.is_name_of(*k, &s)) {
             self.add_name(ino, dir, s);
@@ -242,13 +228,14 @@ impl InodeTable {
             && i.link_count > 0
             && !i.removed
             && self.has_preview_of(i, s);
-        let contents = |s: &VisibleEntry| {
-            s.versions
-                .iter()
-                .map(|v| (v.id, v.content))
-                .collect::<Vec<_>>()
-        };
-        let ours = contents(&i.shown) == contents(s) || self.is_being_written(ino);
+        let content = |v: &VersionRef| (v.id, v.content);
+        let is_current = i
+            .shown
+            .versions
+            .iter()
+            .map(content)
+            .eq(s.versions.iter().map(content));
+        let ours = is_current || self.is_being_written(ino);
         has_names && names && same && ours && s.kind != FileKind::Dir
     }
 
@@ -313,15 +300,12 @@ impl InodeTable {
         if s.kind == FileKind::Large {
             let head = self.view.stage.get(&id, ObjectKind::Blob)?;
             let len = manifest::parse_head(&head).map_or(0, |h| h.len);
-            let chunked = true;
-            return Ok(InodeContent::Blob { id, len, chunked });
+            return Ok(InodeContent::stored(s.kind, id, len));
         }
         if let Some(o) = self.view.stage.staged(&id) {
             return Ok(InodeContent::Memory(o.data));
         }
-        let len = cx.repo.size(&id)?;
-        let chunked = false;
-        Ok(InodeContent::Blob { id, len, chunked })
+        Ok(InodeContent::stored(s.kind, id, cx.repo.size(&id)?))
     }
 
     /// Updates a name to match the view, and appends the required invalidations to `out`.
@@ -369,27 +353,14 @@ impl InodeTable {
             self.stale.insert((dir, name.clone()));
             return Ok(None);
         }
-        let src = RecordStore::new(&*self.view.stage, cx.cache);
-        let now = visible::lookup(src, &self.view.state, &d.shown.dirs, name)?;
-        let now = now.and_then(super::submodule::in_folder);
+        let mut now = self.entry_in_view(cx, d, name)?;
         self.recount_subdirs(dir, child, now.as_ref());
         let Some(ChildEntry::Bound { ino, .. }) = child else {
             out.push(entry);
             out.extend(now.and_then(|s| self.update_link_count(&s)));
             return Ok(None);
         };
-        let same = match (&now, self.inodes.get(&ino)) {
-            (Some(s), Some(i)) if s.kind == i.shown.kind && self.has_preview_of(i, s) => match s
-                .kind
-            {
-                FileKind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
-                // With several hard links, the file ids must match exactly.
-                _ if !i.other_names.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
-                _ => s.blob == i.shown.blob && s.versions.iter().any(|v| v.id == i.id()),
-            },
-            _ => false,
-        };
-        if let (true, Some(s)) = (same, now.clone()) {
+        if let Some(s) = now.take_if(|s| self.still_shows(ino, s)) {
             if let Some(i) = self.inodes.get_mut(&ino) {
                 for d in &s.dirs {
                     self.by_id.insert(*d, ino);
@@ -422,6 +393,20 @@ impl InodeTable {
         let next = self.inodes.get(&ino).and_then(|i| i.place.clone());
         self.drop_if_idle(ino);
         Ok(next)
+    }
+
+    /// Returns whether an inode can keep its name when the view has `s` there.
+    fn still_shows(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
+        let is_alike = |i: &&VolumeInode| s.kind == i.shown.kind && self.has_preview_of(i, s);
+        self.inodes
+            .get(&ino)
+            .filter(is_alike)
+            .is_some_and(|i| match s.kind {
+                FileKind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
+                // With several hard links, the file ids must match exactly.
+                _ if !i.other_names.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
+                _ => s.blob == i.shown.blob && s.versions.iter().any(|v| v.id == i.id()),
+            })
     }
 
     /// Invalidates the subdirectory count if the name may have changed to or from a directory.

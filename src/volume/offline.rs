@@ -14,22 +14,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::blobs::read_at;
-use super::chain::{CommitContext, CommitStorage};
+use super::chain::CommitContext;
+use super::commit::StoreContentFn;
+use super::disk_full::MemoryCommitStorage;
 use super::inode::InodeContent;
-use super::large::{KindAndThreshold, put_manifest};
+use super::inode_table::null_oid;
+use super::large::put_manifest;
+use super::paths::place_in_state;
 use super::recover::{self, ReplayInput};
 use super::view::{HeadInfo, View};
 use super::{AuthorIdentity, VolumeResult, derive};
 use crate::base::clock;
 use crate::base::id::{BranchId, FileId, NodeId, Oid};
 use crate::base::limit::LARGE_FILE_THRESHOLD;
-use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::git_commit;
 use crate::model::record::model::FileKind;
 use crate::model::record::removal::HistoryRemovals;
-use crate::storage::chunk::{ChunkedFile, cut};
-use crate::storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use crate::model::record::{RecordStore, git_commit};
+use crate::storage::chunk::cut;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 use crate::storage::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
 use crate::volume::counters::BranchCounters;
@@ -60,31 +63,6 @@ pub struct OfflineVolume {
     withheld_blobs: HashSet<Oid>,
 }
 
-/// Commit storage that keeps the objects in memory and drops the journal entries.
-struct MemoryCommitStorage<'a>(&'a BareRepo);
-
-impl CommitStorage for MemoryCommitStorage<'_> {
-    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        self.flush(objects)
-    }
-
-    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        self.0.hold(objects, || Ok(0))
-    }
-
-    fn append(&self, _: &JournalEntry) -> VolumeResult<u64> {
-        Ok(0)
-    }
-
-    fn last(&self) -> u64 {
-        0
-    }
-
-    fn sync(&self, _: u64) -> VolumeResult<()> {
-        Ok(())
-    }
-}
-
 impl OfflineVolume {
     /// Reads the volume in `dir`. Without `with_uncommitted`, the view ends at the last commit.
     ///
@@ -108,7 +86,10 @@ impl OfflineVolume {
                 node: NodeId([0; 32]),
                 name: "export".to_owned(),
             },
-            disk: &MemoryCommitStorage(&repo),
+            disk: &MemoryCommitStorage {
+                repo: &repo,
+                last: 0,
+            },
         };
         let last_logged = last_logged_commit(&journal.entries);
         let refs = select_heads(&repo, &cache, refs, &mut journal.entries, &mut damage);
@@ -169,11 +150,7 @@ impl OfflineVolume {
         used: &mut BTreeSet<u64>,
     ) -> VolumeResult<()> {
         let (large_files, numbers) = (RefCell::new(HashMap::new()), RefCell::new(Vec::new()));
-        let store = |stage: &dyn ObjectStore,
-                     (kind, threshold): KindAndThreshold,
-                     data: &InodeContent,
-                     _: Option<&ChunkedFile>|
-         -> VolumeResult<(FileKind, Oid)> {
+        let store: &StoreContentFn<'_> = &|stage, (kind, threshold), data, _| {
             let bytes = match data {
                 InodeContent::Blob { id, chunked, .. } => {
                     return Ok((if *chunked { FileKind::Large } else { kind }, *id));
@@ -195,7 +172,7 @@ impl OfflineVolume {
         };
         let random = getrandom::u64().map_err(|error| std::io::Error::other(error.to_string()))?;
         let mut counters = BranchCounters::begin(random);
-        self.view = recover::replay(context, input, &mut counters, now_ns, &store)?.view;
+        self.view = recover::replay(context, input, &mut counters, now_ns, store)?.view;
         self.overlay_files = large_files.take();
         used.extend(numbers.take());
         Ok(())
@@ -217,14 +194,7 @@ impl OfflineVolume {
             let cache = TrieCache::default();
             let name = name.or_else(|| {
                 let records = RecordStore::new(&*self.view.stage, &cache);
-                Some(
-                    self.view
-                        .state
-                        .record(records, id)
-                        .ok()??
-                        .name_entry()?
-                        .name,
-                )
+                Some(place_in_state(records, &self.view.state, id).ok()??.1)
             });
             let name = name.map_or_else(|| id.to_string().into(), |it| it.as_bytes().to_vec());
             self.unplaced_files.push((name, content));
@@ -390,9 +360,9 @@ fn derive_readable_view(
     Ok(View {
         heads: Arc::new(vec![latest.clone()]),
         state: latest.state,
-        tree: content.map_or_else(super::inode_table::null_oid, |commit| commit.tree),
+        tree: content.map_or_else(null_oid, |commit| commit.tree),
         commit: latest.content,
-        stage: Arc::new(MemoryStore::over(context.objects.clone())),
+        stage: context.stage(),
     })
 }
 
@@ -408,12 +378,8 @@ fn detach_lost_content(
     for (number, entry) in entries {
         match entry {
             JournalEntry::Op(patches) => {
-                let number = *number;
-                waiting.extend(
-                    patches
-                        .iter_mut()
-                        .filter_map(|it| Some((number, it.id()?, it))),
-                );
+                let about_files = patches.iter_mut().filter_map(|it| Some((it.id()?, it)));
+                waiting.extend(about_files.map(|(id, patch)| (*number, id, patch)));
             }
             JournalEntry::Committed(commit) => {
                 let held: HashSet<_> = commit.held.iter().collect();
@@ -428,7 +394,7 @@ fn detach_lost_content(
             JournalPatch::Open { blob, .. } => {
                 let is_lost = !blob.is_null() && !repo.has(blob).unwrap_or(false);
                 if is_lost {
-                    *blob = super::inode_table::null_oid();
+                    *blob = null_oid();
                 }
                 is_lost
             }

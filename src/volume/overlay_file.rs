@@ -119,10 +119,8 @@ impl OverlayFile {
     /// Forbids writes until the next thaw. Returns false if the freeze lock is taken. The caller
     /// must hold the table lock, which excludes writes.
     pub fn try_freeze(&self) -> bool {
-        let mut s = match self.freeze_state.try_lock() {
-            Ok(s) => s,
-            Err(TryLockError::Poisoned(s)) => s.into_inner(),
-            Err(TryLockError::WouldBlock) => return false,
+        let Some(mut s) = self.try_lock_freeze_state() else {
+            return false;
         };
         if *s == FreezeState::Writable {
             self.writer.close();
@@ -141,6 +139,14 @@ impl OverlayFile {
     /// Locks the freeze state. May block, so the caller must not hold the table lock.
     pub fn lock_freeze_state(&self) -> MutexGuard<'_, FreezeState> {
         lock(&self.freeze_state)
+    }
+
+    fn try_lock_freeze_state(&self) -> Option<MutexGuard<'_, FreezeState>> {
+        match self.freeze_state.try_lock() {
+            Ok(s) => Some(s),
+            Err(TryLockError::Poisoned(s)) => Some(s.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// Makes the file writable. If the file was a container, the caller must have removed the
@@ -242,11 +248,7 @@ impl OverlayFile {
     #[must_use]
     pub fn prehash_result(&self) -> Option<Arc<ChunkedFile>> {
         let known = self.is_prehash_current();
-        lock(&self.prehash)
-            .result
-            .clone()
-            .flatten()
-            .filter(|_| known)
+        lock(&self.prehash).result.clone()?.filter(|_| known)
     }
 
     /// Takes the prehash result, and whether the file has changed since. The caller must hold the
@@ -262,12 +264,7 @@ impl OverlayFile {
     /// wait for the freeze lock.
     #[must_use]
     pub fn container_id(&self) -> Option<(Sha256, Oid)> {
-        let s = match self.freeze_state.try_lock() {
-            Ok(s) => s,
-            Err(TryLockError::Poisoned(s)) => s.into_inner(),
-            Err(TryLockError::WouldBlock) => return None,
-        };
-        match *s {
+        match *self.try_lock_freeze_state()? {
             FreezeState::Container(sha256, head) => Some((sha256, head)),
             _ => None,
         }
@@ -335,15 +332,8 @@ impl OverlayFile {
     }
 
     /// Returns the size in bytes.
-    #[must_use]
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.reader.metadata().map_or(0, |m| m.len())
-    }
-
-    /// Returns whether the file is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 
     /// Returns the current timestamps and size.

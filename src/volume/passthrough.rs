@@ -17,14 +17,17 @@
 //! Invariant: an inode's open handles never mix passthrough and cached I/O, because the kernel does
 //! not support the mix. Threads: any, under the table lock unless noted.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 
 use super::commit::CommittedBlobs;
+use super::error::if_present;
 use super::inode::{
     DirtyState, InodeContent, InodeNumber, PageCacheState, PassthroughBinding, PassthroughState,
+    VolumeInode,
 };
 use super::inode_table::{CacheInvalidation, InodeTable};
 use super::overlay_file::OverlayFile;
@@ -71,11 +74,10 @@ impl InodeTable {
         if i.removed {
             return true;
         }
-        i.dirty = Some(
-            i.dirty
-                .unwrap_or_else(|| DirtyState::new(self.last_taken_entry))
-                .after_write(),
-        );
+        let before = i
+            .dirty
+            .unwrap_or_else(|| DirtyState::new(self.last_taken_entry));
+        i.dirty = Some(before.after_write());
         let id = i.id();
         self.dirty.insert(ino);
         if self.writer_of(id).is_none() {
@@ -101,14 +103,12 @@ impl InodeTable {
             Some(known) => committed.or(*known)?,
             None => (i.shown.kind, i.shown.blob),
         };
-        let id = i.id();
-        let binding = PassthroughBinding {
-            id,
+        (!blob.is_null()).then(|| PassthroughBinding {
+            id: i.id(),
             base,
             kind,
             blob,
-        };
-        (!blob.is_null()).then_some(binding)
+        })
     }
 }
 
@@ -156,7 +156,7 @@ impl Volume {
     ) -> VolumeResult<()> {
         let binding = table.required_binding(ino, blobs);
         let i = table.inode_mut(ino)?;
-        let number = overlay_number(&i.data);
+        let number = i.data.overlay().map(|s| s.number);
         let (Some(d), Some(file)) = (&mut i.passthrough, number) else {
             return Ok(());
         };
@@ -194,7 +194,7 @@ impl Volume {
         ino: InodeNumber,
     ) -> Option<JournalPatch> {
         let i = table.inodes.get_mut(&ino)?;
-        let file = overlay_number(&i.data)?;
+        let file = i.data.overlay()?.number;
         i.passthrough.as_mut()?.binding.take()?;
         Some(JournalPatch::Unbind { file })
     }
@@ -204,30 +204,22 @@ impl Volume {
         table: &mut InodeTable,
         changes: &[RecordChange],
     ) -> Vec<JournalPatch> {
-        if table.write_passthrough.is_empty() {
-            return Vec::new();
-        }
         let ended = |id: FileId| {
             changes.iter().any(|c| {
                 matches!(c, RecordChange::Drop { id: d, content, .. } if *d == id && !content.is_empty())
             })
         };
-        let all: Vec<InodeNumber> = table.write_passthrough.iter().copied().collect();
-        let mut out = Vec::new();
-        for ino in all {
-            let Some(i) = table.inodes.get_mut(&ino) else {
-                continue;
-            };
-            let (id, number) = (i.id(), overlay_number(&i.data));
-            let (Some(d), Some(file)) = (&mut i.passthrough, number) else {
-                continue;
-            };
-            if d.binding.as_ref().is_some_and(|t| t.id == id) && ended(id) {
-                d.binding = None;
-                out.push(JournalPatch::Unbind { file });
-            }
-        }
-        out
+        let is_deleted = |i: &&VolumeInode| {
+            let binding = i.passthrough.as_ref().and_then(|it| it.binding.as_ref());
+            binding.is_some_and(|it| it.id == i.id() && ended(it.id))
+        };
+        let open = table
+            .write_passthrough
+            .iter()
+            .filter_map(|ino| table.inodes.get(ino));
+        let deleted: Vec<InodeNumber> = open.filter(is_deleted).map(|i| i.ino).collect();
+        let unbind = |ino| Self::take_unbind_patch(table, ino);
+        deleted.into_iter().filter_map(unbind).collect()
     }
 
     /// Returns the current bindings as patches, to repeat in a new journal segment.
@@ -235,7 +227,7 @@ impl Volume {
         let each = table.write_passthrough.iter().filter_map(|ino| {
             let i = table.inodes.get(ino)?;
             let binding = i.passthrough.as_ref()?.binding.as_ref()?;
-            Some(bind_patch(binding, overlay_number(&i.data)?))
+            Some(bind_patch(binding, i.data.overlay()?.number))
         });
         each.collect()
     }
@@ -248,19 +240,14 @@ impl Volume {
             // Users may add and remove files in `aside/`.
             match File::open(&path) {
                 Ok(file) => self.orphans().push((path, file)),
-                Err(e) => {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
-                }
+                Err(e) => warn_kept(&path, &e),
             }
         }
         let mut kept = Vec::new();
         for number in bound {
-            let file = match File::open(self.overlay_dir().join(number.to_string())) {
-                Ok(f) => f,
-                Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-                Err(e) => return Err(e.into()),
-            };
-            if sys::has_writers(&file).unwrap_or(false) {
+            if let Some(file) = if_present(File::open(self.overlay_path(*number)))?
+                && sys::has_writers(&file).unwrap_or(false)
+            {
                 kept.push((*number, file));
             }
         }
@@ -283,13 +270,9 @@ impl Volume {
     /// # Errors
     /// Fails if the directory cannot be read.
     fn list_aside(&self) -> io::Result<Vec<PathBuf>> {
-        let all = match std::fs::read_dir(aside_dir(&self.overlay_dir())) {
-            Ok(all) => all,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(e),
-        };
+        let all = if_present(std::fs::read_dir(aside_dir(&self.overlay_dir())))?;
         let mut files = Vec::new();
-        for e in all {
+        for e in all.into_iter().flatten() {
             let e = e?;
             if e.file_type()?.is_file() {
                 files.push(e.path());
@@ -331,18 +314,12 @@ impl Volume {
                 self.is_content_stored(&file)
             };
             match known() {
-                Ok(true) => {
-                    if let Err(e) = std::fs::remove_file(&path) {
-                        tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
-                    }
-                }
+                Ok(true) => std::fs::remove_file(&path).unwrap_or_else(|e| warn_kept(&path, &e)),
                 Ok(false) => {
                     tracing::error!(path = %path.display(), "a program wrote to a file opened before the node restarted; recover \
                          the data from this path (it is in no commit, and kept there)");
                 }
-                Err(e) => {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
-                }
+                Err(e) => warn_kept(&path, &e),
             }
         }
     }
@@ -373,15 +350,11 @@ impl Volume {
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         let busy = table.committing.contains(&ino);
-        let Some(i) = table.inodes.get(&ino) else {
+        let (Some(i), Some(s)) = (table.inodes.get(&ino), table.overlay_of(ino)) else {
             table.write_passthrough.remove(&ino);
             return Ok(());
         };
         let waits = i.dirty.is_some() || i.is_new;
-        let InodeContent::Overlay(s) = &i.data else {
-            table.write_passthrough.remove(&ino);
-            return Ok(());
-        };
         // An extra reference means that a read is in progress.
         let is_read = Arc::strong_count(s) > 1;
         if i.opens > 0 || is_read || (!i.removed && (busy || waits)) {
@@ -433,11 +406,8 @@ impl Volume {
     }
 }
 
-fn overlay_number(data: &InodeContent) -> Option<u64> {
-    match data {
-        InodeContent::Overlay(s) => Some(s.number),
-        _ => None,
-    }
+fn warn_kept(path: &Path, error: &dyn Display) {
+    tracing::warn!(path = %path.display(), %error, "cannot check or delete a file in aside/; keeping the file");
 }
 
 fn bind_patch(t: &PassthroughBinding, file: u64) -> JournalPatch {

@@ -10,9 +10,11 @@ use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
 use crate::model::merge_drivers::BYTES_MAX;
-use crate::model::merge_drivers::attributes;
-use crate::model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
+use crate::model::merge_drivers::attributes::{self, FILE_NAME, GitAttributesFile};
+use crate::model::record::change::RecordChange;
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, git_tree};
@@ -22,17 +24,12 @@ use crate::storage::git::objects::{ObjectKind, ObjectStore};
 const DEPTH_MAX: usize = 4096;
 
 /// Resolves paths and attributes in a view, with a per-directory cache.
+#[derive(Debug)]
 pub struct ViewPathResolver<'a> {
     store: &'a VolumeStore,
     view: &'a View,
     dirs: HashMap<FileId, Option<Arc<Vec<u8>>>>,
     files: HashMap<Vec<u8>, Option<Arc<Vec<u8>>>>,
-}
-
-impl std::fmt::Debug for ViewPathResolver<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ViewPathResolver").finish_non_exhaustive()
-    }
 }
 
 impl<'a> ViewPathResolver<'a> {
@@ -60,16 +57,12 @@ impl<'a> ViewPathResolver<'a> {
             if let Some(known) = self.dirs.get(&at) {
                 break known.clone();
             }
-            let place = self
-                .view
-                .state
-                .record(src, at)?
-                .and_then(|r| r.name_entry());
-            let Some(place) = place.filter(|_| below.len() < DEPTH_MAX) else {
+            let place = place_in_state(src, &self.view.state, at)?;
+            let Some((parent, name)) = place.filter(|_| below.len() < DEPTH_MAX) else {
                 break None;
             };
-            below.push((at, place.name));
-            at = place.parent;
+            below.push((at, name));
+            at = parent;
         };
         while let Some((id, name)) = below.pop() {
             path = path.map(|p| {
@@ -101,10 +94,8 @@ impl<'a> ViewPathResolver<'a> {
             return Ok((None, 0));
         };
         let times = self.store.repo.commit_times();
-        let written_ms = record
-            .all_versions()
-            .map(|it| times.time_of(it.stamp).ms)
-            .max();
+        let stamps = record.all_versions().map(|it| it.stamp);
+        let written_ms = stamps.map(|stamp| times.time_of(stamp).ms).max();
         let number = self.copy_number_at(path, own_copy_number(&record))?;
         Ok((number, written_ms.unwrap_or(0)))
     }
@@ -169,15 +160,11 @@ impl<'a> ViewPathResolver<'a> {
         let dirs = std::iter::once(0).chain(ends.map(|(n, _)| n));
         for end in dirs {
             let dir = path.get(..end).unwrap_or_default();
-            let found = match self.files.get(dir) {
-                Some(known) => known.clone(),
-                None => {
-                    let found = attributes_in(&*self.view.stage, &self.view.tree, dir)?;
-                    self.files.insert(dir.to_vec(), found.clone());
-                    found
-                }
-            };
-            if let Some(bytes) = found {
+            if !self.files.contains_key(dir) {
+                let found = attributes_in(&*self.view.stage, &self.view.tree, dir)?;
+                self.files.insert(dir.to_vec(), found);
+            }
+            if let Some(bytes) = &self.files[dir] {
                 files.push((dir.to_vec(), bytes.as_ref().clone()));
             }
         }
@@ -191,23 +178,57 @@ pub(super) fn own_copy_number(record: &Record) -> Option<CopyNumber> {
     str::from_utf8(value).ok()?.parse().ok()
 }
 
+/// A file's directory, and its name there.
+pub(super) type ParentAndName = (FileId, EntryName);
+
+/// Returns where a state has a file.
+pub(super) fn place_in_state(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+) -> RecordResult<Option<ParentAndName>> {
+    let entry = state.record(src, id)?.and_then(|it| it.name_entry());
+    Ok(entry.map(|it| (it.parent, it.name)))
+}
+
+/// Returns the file that a change creates or moves, with its new directory and name.
+pub(super) fn new_place(change: &RecordChange) -> Option<(FileId, (FileId, &EntryName))> {
+    match change {
+        RecordChange::Create {
+            id, parent, name, ..
+        }
+        | RecordChange::Move {
+            id, parent, name, ..
+        } => Some((*id, (*parent, name))),
+        _ => None,
+    }
+}
+
+/// Returns the names on the way from the root to a file, or `None` if `place_of` leads to no root.
+pub(super) fn names_from_root(
+    mut id: FileId,
+    place_of: impl Fn(FileId) -> RecordResult<Option<ParentAndName>>,
+) -> RecordResult<Option<Vec<EntryName>>> {
+    let mut names = Vec::new();
+    while id != FileId::ROOT {
+        let Some((parent, name)) = place_of(id)?.filter(|_| names.len() < DEPTH_MAX) else {
+            return Ok(None);
+        };
+        names.push(name);
+        id = parent;
+    }
+    names.reverse();
+    Ok(Some(names))
+}
+
 /// Like [`ViewPathResolver::path`], for one file in any state of the history.
 pub(super) fn path_in_state(
     src: RecordStore<'_>,
     state: &RecordState,
-    mut id: FileId,
+    id: FileId,
 ) -> RecordResult<Option<Vec<u8>>> {
-    let mut names = Vec::new();
-    while id != FileId::ROOT {
-        let entry = state.record(src, id)?.and_then(|it| it.name_entry());
-        let Some(entry) = entry.filter(|_| names.len() < DEPTH_MAX) else {
-            return Ok(None);
-        };
-        names.push(entry.name.as_bytes().to_vec());
-        id = entry.parent;
-    }
-    names.reverse();
-    Ok(Some(names.join(&b'/')))
+    let names = names_from_root(id, |id| place_in_state(src, state, id))?;
+    Ok(names.map(|names| VolumePath::from_names(&names).as_bytes().to_vec()))
 }
 
 /// Returns the content of a directory's `.gitattributes`, if present.

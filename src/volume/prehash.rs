@@ -85,19 +85,7 @@ impl PrehashThread {
         if self.is_running() {
             return;
         }
-        let for_commit = volume.begin_next_prehash();
-        let next = for_commit.or_else(|| {
-            let due = volume.due_comparisons(false);
-            (!due.is_empty()).then_some(PrehashTask::Compare(due))
-        });
-        let next = next.or_else(|| {
-            volume
-                .next_container_candidate()
-                .map(PrehashTask::Container)
-        });
-        let Some(next) =
-            next.or_else(|| volume.take_duplicates_flag().then_some(PrehashTask::Packs))
-        else {
+        let Some(next) = volume.next_prehash_task() else {
             return;
         };
         let (volume, cancelled) = (volume.clone(), self.cancelled.clone());
@@ -153,9 +141,7 @@ impl Volume {
         &self,
         i: &'a VolumeInode,
     ) -> Option<(&'a Arc<OverlayFile>, bool)> {
-        let InodeContent::Overlay(s) = &i.data else {
-            return None;
-        };
+        let s = i.data.overlay()?;
         let is_large = || i.data.len() >= PREHASH_BYTES_MIN && self.is_large(i.kind, None, &i.data);
         if !is_large() || s.container_id().is_some() {
             return None;
@@ -166,6 +152,19 @@ impl Volume {
             false => s.is_prehash_finished(),
         };
         (!is_hashed).then_some((s, in_place))
+    }
+
+    /// Picks the most urgent task.
+    fn next_prehash_task(&self) -> Option<PrehashTask> {
+        if let Some(task) = self.begin_next_prehash() {
+            return Some(task);
+        }
+        let due = self.due_comparisons(false);
+        if !due.is_empty() {
+            return Some(PrehashTask::Compare(due));
+        }
+        let container = self.next_container_candidate().map(PrehashTask::Container);
+        container.or_else(|| self.take_duplicates_flag().then_some(PrehashTask::Packs))
     }
 
     fn begin_next_prehash(&self) -> Option<PrehashTask> {

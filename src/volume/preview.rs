@@ -14,7 +14,7 @@ use super::inode::{InodeContent, InodeNumber};
 use super::inode_table::{CacheInvalidation, InodeTable};
 use super::name_change::NameChange;
 use super::preview_table::{FilePreview, ShownPreview, previewable_version};
-use super::{Volume, VolumeResult};
+use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::interrupt;
 use crate::model::merge::visible;
 
@@ -26,11 +26,14 @@ impl Volume {
     /// Shows a peer's preview if the file is at the preview's base and has no local writer.
     /// Never blocks: a preview is optional, so a busy worker drops it.
     pub fn offer_preview(&self, preview: FilePreview) {
-        self.try_queue_on_worker(move |worker| {
+        let show = WorkerRequest::run(move |worker| {
             if let Err(error) = worker.volume.show_preview(Arc::new(preview)) {
                 tracing::debug!(%error, "cannot show a preview");
             }
         });
+        if self.work.try_send(show).is_err() {
+            tracing::debug!("dropping an optional job: the worker is busy or has stopped");
+        }
     }
 
     fn show_preview(&self, preview: Arc<FilePreview>) -> VolumeResult<()> {

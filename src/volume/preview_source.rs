@@ -8,8 +8,7 @@ use std::io;
 use super::inode::{InodeContent, InodeNumber};
 use super::preview_table::{FilePreview, previewable_version};
 use super::{Volume, VolumeResult};
-use crate::storage::chunk::patch;
-use crate::storage::chunk::patch::BytePatch;
+use crate::storage::chunk::patch::{self, BytePatch};
 use crate::storage::chunk::{ChunkRef, ChunkedFile, Sha256, cut, manifest};
 
 /// The commit of a smaller file is quick enough on any processor.
@@ -56,11 +55,8 @@ impl Volume {
         if len < PREVIEW_BYTES_MIN || self.manifest_head(&base_head)?.len != len {
             return Ok(None);
         }
-        let (old, store, content) = (
-            self.list_chunks(&base_head)?,
-            self.chunks()?,
-            overlay.file()?,
-        );
+        let old = self.list_chunks(&base_head)?;
+        let (store, content) = (self.chunks()?, overlay.file()?);
         let read_old = |chunk: &ChunkRef| {
             let bytes = store.read(&chunk.id).map_err(io::Error::other)?;
             bytes.ok_or_else(|| io::ErrorKind::NotFound.into())

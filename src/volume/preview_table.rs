@@ -14,8 +14,7 @@ use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::model::{FileKind, oid_bytes};
-use crate::storage::chunk::patch;
-use crate::storage::chunk::patch::BytePatch;
+use crate::storage::chunk::patch::{self, BytePatch};
 
 /// Maximum number of previews in a volume. Further changes appear with their commits.
 const PREVIEWS_MAX: usize = 64;

@@ -141,12 +141,12 @@ impl Volume {
         for inode in table.inodes.values() {
             let is_needed = inode.opens > 0 || inode.dirty.is_some();
             used.push(((inode.shown.kind, inode.shown.blob), is_needed));
-            match inode.data {
-                InodeContent::Blob { id, chunked, .. } if chunked => {
-                    used.push(((FileKind::Large, id), is_needed));
-                }
-                InodeContent::Blob { id, .. } => used.push(((FileKind::File, id), is_needed)),
-                _ => {}
+            if let InodeContent::Blob { id, chunked, .. } = inode.data {
+                let kind = match chunked {
+                    true => FileKind::Large,
+                    false => FileKind::File,
+                };
+                used.push(((kind, id), is_needed));
             }
         }
         // An editor's save can continue the file that has just left a name.
@@ -168,11 +168,7 @@ impl Volume {
                 && inode.data.is_in_overlay()
                 && purged.contains(&git_blob(&*self.repo, kind, id)?)
             {
-                inode.data = InodeContent::Blob {
-                    id,
-                    len: inode.data.len(),
-                    chunked: kind == FileKind::Large,
-                };
+                inode.data = InodeContent::stored(kind, id, inode.data.len());
             }
         }
         Ok(())

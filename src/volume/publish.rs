@@ -14,7 +14,7 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use super::writer::CommitWriter;
 use crate::base::id::Oid;
-use crate::storage::git::objects::{MemoryStore, ObjectStore};
+use crate::storage::git::objects::ObjectStore;
 
 /// Minimum interval between checkpoint commits created for git clients.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,7 +34,7 @@ impl VolumeWorker<'_> {
         };
         if !v.repo().has(&commit)? {
             let recent = (self.last_checkpoint).is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL);
-            if recent && let Some(last) = v.repo().get_ref(&v.store.ref_table(&view)?.default) {
+            if recent && let Some(last) = v.store.shown_commit(&view)? {
                 return Ok(Some(last));
             }
             self.checkpoint(&view)?;
@@ -53,12 +53,9 @@ impl VolumeWorker<'_> {
         let Some(message) = self.volume.export.refresh_message(&view, commit)? else {
             return Ok(commit);
         };
-        let (stage, mut next) = (
-            MemoryStore::over(view.stage.clone()),
-            self.next_commit(&view),
-        );
+        let (stage, mut next) = (view.new_stage(), self.next_commit(&view));
         let context = self.volume.store.commit_context();
-        next.write_content(&context, &stage, vec![commit], &message)?;
+        next.write_content(&context, &stage, vec![commit], &message, &[])?;
         let refresh = next.content.unwrap_or(commit);
         self.install(&view, &stage, next)?;
         Ok(refresh)
@@ -67,13 +64,7 @@ impl VolumeWorker<'_> {
     /// Returns the published commit, and whether the commit is the final form of the view.
     pub(super) fn publish_without_commit(&mut self) -> VolumeResult<(Option<Oid>, bool)> {
         let (volume, view) = (self.volume, self.volume.view());
-        let shown = || {
-            Ok::<_, VolumeError>(
-                volume
-                    .repo()
-                    .get_ref(&volume.store.ref_table(&view)?.default),
-            )
-        };
+        let shown = || volume.store.shown_commit(&view);
         let prepared = self.push_session().prepare_fetch();
         match prepared {
             // The view reaches commits that a forced push replaced. Clients stay at that push.

@@ -18,6 +18,10 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use import::BranchUpdate;
+use positions::ClientPositions;
+use state::PushState;
+
 use super::export::HistoryExport;
 use super::ref_files::RefFiles;
 use super::removal::HistoryRemover;
@@ -25,17 +29,13 @@ use super::store::VolumeStore;
 use super::view::View;
 use super::writer::CommitWriter;
 use super::{RequestedRefUpdate, VolumeResult};
-use crate::base::id::FileId;
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
 use crate::model::record::change::RecordChange;
 use crate::model::record::ref_markers::{DEFAULT, put_note};
 use crate::storage::git::incoming;
 use crate::storage::git::objects::MemoryStore;
-use import::BranchUpdate;
-use positions::ClientPositions;
-use state::PushState;
 
 /// The outcome of one ref update. The client shows the text of a refusal.
 pub type RefVerdict = Result<(), String>;
@@ -147,7 +147,7 @@ impl ReceiverSession<'_> {
         let table = self.store.ref_table(&view)?;
         let decision = self.decide_push(&view, &table, updates, atomic)?;
 
-        let stage = MemoryStore::over(view.stage.clone());
+        let stage = view.new_stage();
         let mut others = BTreeMap::new();
         let mut markers = Vec::new();
         let mut branch = None;
@@ -188,12 +188,9 @@ impl ReceiverSession<'_> {
         let mut commit = self.writer.next_commit(view);
         let mut files = Vec::new();
         if let Some(branch) = branch {
-            let imported = self.import(branch, view, stage, &mut commit)?;
-            ref_changes.extend(imported.markers);
-            files = imported.files;
+            files = self.import(branch, view, stage, &mut commit, &mut ref_changes)?;
         }
-        self.store
-            .apply_to_state(view, stage, &ref_changes, &mut commit)?;
+        commit.apply_to_state(&self.store.commit_context(), view, stage, &ref_changes)?;
         self.writer.install(view, stage, commit)?;
         self.state.written = files;
         // The push is durable. If the ref files fail now, the next git request writes them.
@@ -210,10 +207,7 @@ impl ReceiverSession<'_> {
         let view = self.store.view();
         let mut advance = || -> VolumeResult<()> {
             self.track_pushed_tips(&view)?;
-            let shown = self
-                .store
-                .repo
-                .get_ref(&self.store.ref_table(&view)?.default);
+            let shown = self.store.shown_commit(&view)?;
             let graph = self.store.graph(&*view.stage);
             if graph.contains(pushed, shown.as_slice())? {
                 self.ref_files.write_default(&view, pushed)?;

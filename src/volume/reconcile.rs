@@ -14,10 +14,8 @@ use super::name_change::NameChange;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::name::EntryName;
-use crate::model::merge::diff;
-use crate::model::merge::diff::ChangedName;
-use crate::model::merge::visible;
-use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::merge::diff::{self, ChangedName};
+use crate::model::merge::visible::{self, EntryRole, VisibleEntry};
 use crate::storage::git::objects::LayeredStore;
 
 /// Where the difference between two views comes from.
@@ -50,32 +48,19 @@ impl Volume {
         let old_dirs: HashMap<_, _> = (changes.names.iter())
             .filter_map(|c| Some((c.dir, *table.by_id.get(&c.dir)?)))
             .collect();
-        let old_blobs: HashMap<_, _> = changes
-            .names
-            .iter()
-            .flat_map(|c| &c.before)
-            .map(|s| (s.id(), s.blob))
-            .collect();
+        let old_entries = changes.names.iter().flat_map(|c| &c.before);
+        let old_blobs: HashMap<_, _> = old_entries.map(|s| (s.id(), s.blob)).collect();
         let mut dirs = BTreeSet::new();
         for c in &changes.names {
-            let Some(dir) = table
-                .by_id
-                .get(&c.dir)
-                .or_else(|| old_dirs.get(&c.dir))
-                .copied()
-            else {
+            let Some(&dir) = table.by_id.get(&c.dir).or_else(|| old_dirs.get(&c.dir)) else {
                 continue;
             };
             let old_ino = table.bound_inode(dir, &c.name);
             let mut change = self.reconcile_name(table, (dir, &c.name), c.after.as_ref(), stale)?;
             let is_news = origin == ChangeOrigin::Elsewhere || is_new_copy(c);
             if is_news && !table.stale.contains(&(dir, c.name.clone())) {
-                change = NameChange::between(
-                    (dir, &c.name),
-                    old_ino,
-                    c.before.as_ref(),
-                    c.after.as_ref(),
-                );
+                let (before, after) = (c.before.as_ref(), c.after.as_ref());
+                change = NameChange::between((dir, &c.name), old_ino, before, after);
             }
             if let (Some(change), Some(after)) = (&mut change, &c.after) {
                 // A file can move and change in one step.
@@ -127,9 +112,7 @@ impl Volume {
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<Option<NameChange>> {
         let bound = table.bound_inode(dir, name);
-        let before = bound
-            .and_then(|ino| table.inodes.get(&ino))
-            .map(|i| &i.shown);
+        let before = bound.and_then(|ino| Some(&table.inodes.get(&ino)?.shown));
         let change = NameChange::between((dir, name), bound, before, now);
         let outcome = match (bound, now) {
             (Some(ino), Some(now)) => self.follow_growth(table, ino, now, stale),
@@ -154,14 +137,11 @@ impl Volume {
     ) -> VolumeResult<()> {
         if let Some(now) = &change.after
             && let Some(ino) = table.by_id.get(&now.id()).copied()
-            && table
-                .inodes
-                .get(&ino)
-                .is_some_and(|i| i.place.is_none() && i.opens > 0 && i.writers == 0)
-            && change
-                .before
-                .as_ref()
-                .is_none_or(|before| before.id() != now.id())
+            && let Some(inode) = table.inodes.get(&ino)
+            && inode.place.is_none()
+            && inode.opens > 0
+            && inode.writers == 0
+            && change.before.as_ref().map(VisibleEntry::id) != Some(now.id())
             && self.follow_growth(table, ino, now, stale) != GrowthOutcome::Undecided
             && let Some(dir) = table.by_id.get(&change.dir).copied()
             && let Some(bound) = table.child(self.cx(), dir, &change.name)?
@@ -179,11 +159,7 @@ fn stays_a_directory(change: &ChangedName) -> bool {
 }
 
 fn is_new_copy(change: &ChangedName) -> bool {
-    change.before.is_none()
-        && change
-            .after
-            .as_ref()
-            .is_some_and(|s| s.role != EntryRole::Main)
+    matches!((&change.before, &change.after), (None, Some(s)) if s.role != EntryRole::Main)
 }
 
 impl InodeTable {

@@ -13,23 +13,22 @@ use std::sync::Arc;
 
 use super::chain::CommitContext;
 use super::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
-use super::derive;
 use super::error::VolumeError;
 use super::inode::{InodeContent, PassthroughBinding};
-use super::large::KindAndThreshold;
+use super::inode_table::InodeTable;
 use super::overlay_file::OverlayFile;
+use super::paths::new_place;
 use super::ref_files::HEAD_REF_DIRS;
 use super::view::{HeadInfo, View};
-use super::{Volume, VolumeResult, large};
-use crate::base::clock;
-use crate::base::durable;
+use super::{Volume, VolumeResult, derive, large};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
+use crate::base::{clock, durable};
 use crate::model::record::change::{MetadataUpdate, RecordChange};
 use crate::model::record::model::FileKind;
-use crate::storage::chunk::{ChunkedFile, manifest};
+use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 use crate::storage::git::{closure, incoming};
@@ -60,6 +59,15 @@ pub struct ReplayResult {
     pub recovered_files: Option<usize>,
 }
 
+impl ReplayResult {
+    /// Makes the inode table continue from the recovered state.
+    pub(super) fn install(&self, table: &mut InodeTable, counters: BranchCounters) {
+        table.counters = counters;
+        table.view = self.view.clone();
+        table.last_committed.clone_from(&self.committed);
+    }
+}
+
 /// Loads the known heads, starts the current run's branch, and commits the journal entries after
 /// the last head record.
 ///
@@ -78,8 +86,8 @@ pub fn replay(
     let heads = known_heads(context, &found)?;
     let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
     counters.observe_heads(&view.heads);
-    let tail = JournalTail::read(&*view.stage, &found, now_ns)?;
-    let committed = tail.committed.clone();
+    let mut tail = JournalTail::read(&*view.stage, &found, now_ns)?;
+    let committed = tail.committed.take();
     context
         .disk
         .append(&JournalEntry::Started(counters.branch))?;
@@ -89,7 +97,7 @@ pub fn replay(
         committed,
         recovered_files: None,
     };
-    let mut tail = tail;
+
     while let Some(batch) = tail.next_batch(counters, wall_ms) {
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);
@@ -121,47 +129,31 @@ impl PreviousRunState {
         }
     }
 
-    fn was_empty(&self) -> bool {
-        self.recovered.entries.is_empty() && self.recovered.damage.is_none()
+    /// Runs [`replay`]. Also returns the updated branch counters.
+    pub(super) fn replay(
+        &self,
+        volume: &Volume,
+        context: &CommitContext<'_>,
+        keep: &StoreContentFn<'_>,
+    ) -> VolumeResult<(ReplayResult, BranchCounters)> {
+        let (input, mut counters) = (self.replay_input(), volume.lock().counters);
+        let done = replay(context, input, &mut counters, self.now_ns, keep)?;
+        Ok((done, counters))
     }
-}
 
-/// Runs [`replay`] on the previous run's state. Also returns the updated branch counters.
-pub(super) fn replay_previous_run(
-    volume: &Volume,
-    context: &CommitContext<'_>,
-    previous_run: &PreviousRunState,
-    keep: &StoreContentFn<'_>,
-) -> VolumeResult<(ReplayResult, BranchCounters)> {
-    let mut counters = volume.lock().counters;
-    let done = replay(
-        context,
-        previous_run.replay_input(),
-        &mut counters,
-        previous_run.now_ns,
-        keep,
-    )?;
-    Ok((done, counters))
-}
-
-/// Returns the function that stores content during recovery. A large file without surviving writers
-/// becomes a container in place.
-pub(super) fn recovery_store_fn(
-    volume: &Volume,
-) -> impl Fn(
-    &dyn ObjectStore,
-    KindAndThreshold,
-    &InodeContent,
-    Option<&ChunkedFile>,
-) -> VolumeResult<(FileKind, Oid)> {
-    |stage, cut, data, prehashed| {
-        if let InodeContent::Overlay(s) = data
-            && volume.qualifies_as_container(cut.0, data)
-            && !s.has_writers().unwrap_or(true)
-        {
-            let _is_frozen = s.try_freeze();
-        }
-        volume.store_content(stage, cut, data, prehashed)
+    /// Commits the changes durably. A large file without surviving writers becomes a container in
+    /// place.
+    pub(super) fn commit(&self, volume: &Volume) -> VolumeResult<(ReplayResult, BranchCounters)> {
+        let keep: &StoreContentFn<'_> = &|stage, cut, data, prehashed| {
+            if let InodeContent::Overlay(s) = data
+                && volume.qualifies_as_container(cut.0, data)
+                && !s.has_writers().unwrap_or(true)
+            {
+                let _is_frozen = s.try_freeze();
+            }
+            volume.store_content(stage, cut, data, prehashed)
+        };
+        self.replay(volume, &volume.store.commit_context(), keep)
     }
 }
 
@@ -183,8 +175,7 @@ pub(super) fn finish(
     volume.set_orphans_aside(&bound)?;
     unbind_all(volume, &bound)?;
     clear_overlay(volume)?;
-    let is_damaged = previous_run.recovered.damage.is_some();
-    restart_journal(volume, previous_run.was_empty(), is_damaged)
+    restart_journal(volume, &previous_run.recovered)
 }
 
 /// Writes journal-only objects to a pack. On a full disk, the objects stay in the journal.
@@ -200,19 +191,15 @@ fn flush_held_unless_full(volume: &Volume) -> VolumeResult<()> {
 
 /// Starts a fresh journal once the objects are in packs. The old entries are not trustworthy: after
 /// a failed fsync, entries may exist only in the page cache.
-fn restart_journal(volume: &Volume, was_empty: bool, is_damaged: bool) -> VolumeResult<()> {
-    let waits = volume.repo().held_backlog().is_some();
-    if was_empty || (waits && !is_damaged) {
+fn restart_journal(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()> {
+    let is_damaged = found.damage.is_some();
+    if !is_damaged && (found.entries.is_empty() || volume.repo.held_backlog().is_some()) {
         return Ok(());
     }
-    let opening = {
-        let table = volume.lock();
-        segment_preamble(
-            table.counters.branch,
-            &table.view,
-            table.last_committed.as_ref(),
-        )
-    };
+    let table = volume.lock();
+    let last = table.last_committed.as_ref();
+    let opening = segment_preamble(table.counters.branch, &table.view, last);
+    drop(table);
     match volume.journal().restart(opening) {
         // Entries appended after the damage would not be replayed.
         Err(e) if is_damaged => Err(e.into()),
@@ -230,9 +217,7 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
     if bound.is_empty() {
         return Ok(());
     }
-    let all = bound
-        .iter()
-        .map(|file| JournalPatch::Unbind { file: *file });
+    let all = bound.iter().map(|&file| JournalPatch::Unbind { file });
     let n = volume.journal().append(&JournalEntry::Op(all.collect()))?;
     Ok(volume.journal().sync(n)?)
 }
@@ -240,23 +225,21 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
 /// Returns the numbers of the overlay files still bound at the end of the journal.
 fn bound_overlays(entries: &[(u64, JournalEntry)]) -> Vec<u64> {
     let mut out = BTreeSet::new();
-    for (_, e) in entries {
-        let JournalEntry::Op(patches) = e else {
-            continue;
-        };
-        for p in patches {
-            match p {
-                JournalPatch::Bind { file, .. } => {
-                    out.insert(*file);
-                }
-                JournalPatch::Unbind { file } => {
-                    out.remove(file);
-                }
-                _ => {}
-            }
+    for patch in patches_of(entries) {
+        match patch {
+            JournalPatch::Bind { file, .. } => drop(out.insert(*file)),
+            JournalPatch::Unbind { file } => drop(out.remove(file)),
+            _ => {}
         }
     }
     out.into_iter().collect()
+}
+
+fn patches_of(entries: &[(u64, JournalEntry)]) -> impl Iterator<Item = &JournalPatch> {
+    entries.iter().flat_map(|(_, entry)| match entry {
+        JournalEntry::Op(patches) => patches.as_slice(),
+        _ => &[],
+    })
 }
 
 /// Loads the objects stored only in the journal and writes a pack.
@@ -295,8 +278,7 @@ pub(super) fn hold_journaled_objects(
 /// Returns whether every object referenced by `objects` is present. Stored objects are assumed to
 /// have a complete closure.
 fn has_complete_closure(repo: &Arc<BareRepo>, objects: &[(Oid, GitObject)]) -> VolumeResult<bool> {
-    let held: Arc<dyn ObjectStore> = repo.clone();
-    let new = MemoryStore::over(held);
+    let new = MemoryStore::over(repo.clone());
     for (id, o) in objects {
         new.insert(*id, o.clone());
     }
@@ -319,22 +301,14 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
 }
 
 /// Returns the commit ids in the head refs.
-pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
-    read_head_refs(volume.repo().path())
-}
 
-/// Like [`head_refs`], for a repository that is not open.
 pub(super) fn read_head_refs(repo: &Path) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
     let dirs = HEAD_REF_DIRS.map(|dir| fs::read_dir(repo.join(dir)));
-    let texts = dirs
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|e| fs::read(e.ok()?.path()).ok());
-    texts
-        .filter_map(|text| Oid::from_hex(text.trim_ascii_end()).ok())
-        .collect()
+    let entries = dirs.into_iter().flatten().flatten();
+    let texts = entries.filter_map(|e| fs::read(e.ok()?.path()).ok());
+    let ids = texts.filter_map(|text| Oid::from_hex(text.trim_ascii_end()).ok());
+    ids.collect()
 }
 
 /// Returns the frontier of the heads in the journal and in refs, skipping missing commits.
@@ -351,13 +325,8 @@ pub(super) fn known_heads(
                 ids.insert(c.head);
                 break;
             }
-            JournalEntry::Admitted(id) => {
-                ids.insert(*id);
-            }
-            JournalEntry::Committed(_)
-            | JournalEntry::Started(_)
-            | JournalEntry::Op(_)
-            | JournalEntry::Objects(_) => {}
+            JournalEntry::Admitted(id) => drop(ids.insert(*id)),
+            _ => {}
         }
     }
     // Exception: the heads at the start of a segment may be newer than the head record; see
@@ -386,17 +355,11 @@ pub(super) fn uncommitted_files(
     found: &ReplayInput<'_>,
 ) -> VolumeResult<Vec<(FileId, Option<EntryName>, InodeContent)>> {
     let tail = JournalTail::read(objs, found, 0)?;
-    let mut names = HashMap::new();
-    for change in tail.changes {
-        if let RecordChange::Create { id, name, .. } | RecordChange::Move { id, name, .. } = change
-        {
-            names.insert(id, name);
-        }
-    }
+    let placed = tail.changes.iter().filter_map(new_place);
+    let mut names: HashMap<_, _> = placed.map(|(id, (_, name))| (id, name.clone())).collect();
     let files = tail.files.into_iter().chain(tail.later);
-    Ok(Vec::from_iter(
-        files.map(|(id, file)| (id, names.remove(&id), file.data)),
-    ))
+    let named = files.map(|(id, file)| (id, names.remove(&id), file.data));
+    Ok(named.collect())
 }
 
 #[derive(Debug)]
@@ -438,11 +401,8 @@ impl JournalTail {
             match e {
                 JournalEntry::Op(patches) => {
                     for p in patches {
-                        match p {
-                            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => {
-                                tail.bind(*n, p.clone());
-                            }
-                            p => waiting.push((*n, p)),
+                        if !tail.track_binding(*n, p) {
+                            waiting.push((*n, p));
                         }
                     }
                 }
@@ -475,43 +435,64 @@ impl JournalTail {
         Ok(tail)
     }
 
-    fn bind(&mut self, n: u64, p: JournalPatch) {
-        match p {
+    /// Applies a `Bind` or `Unbind` of entry `n`. Returns `false` for any other patch.
+    fn track_binding(&mut self, n: u64, p: &JournalPatch) -> bool {
+        match *p {
             JournalPatch::Bind {
                 id,
                 kind,
-                base,
+                ref base,
                 blob,
                 file,
             } => {
                 let binding = self.bound.entry(file).or_default();
                 binding.push(PassthroughBinding {
                     id,
-                    base,
+                    base: base.clone(),
                     kind,
                     blob,
                 });
             }
             JournalPatch::Unbind { file } => {
                 for binding in self.bound.remove(&file).into_iter().flatten() {
-                    self.unbound
-                        .entry((n, binding.id))
-                        .or_default()
-                        .push(binding);
+                    let all = self.unbound.entry((n, binding.id)).or_default();
+                    all.push(binding);
                 }
             }
-            _ => {}
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns whether a dot belongs to a commit that never completed. The recovery commit takes the
+    /// place of such a commit.
+    fn is_lost(&self, dot: Dot) -> bool {
+        self.committed_seqs
+            .get(&dot.branch)
+            .is_some_and(|seq| dot.seq > *seq)
+    }
+
+    /// Returns the last binding whose base was committed.
+    fn last_intact<'a>(&self, all: &'a [PassthroughBinding]) -> Option<&'a PassthroughBinding> {
+        all.iter()
+            .rfind(|binding| !binding.base.iter().any(|dot| self.is_lost(*dot)))
+    }
+
+    /// Adds a version to the next commit or, since a commit holds at most one version per file, to a
+    /// later one.
+    fn add_version(&mut self, id: FileId, file: RecoveredFile) {
+        match self.files.contains_key(&id) {
+            true => self.later.push((id, file)),
+            false => drop(self.files.insert(id, file)),
         }
     }
 
     /// If `dots` refer to a commit that never completed, adds the base versions of the binding that
     /// entry `n` removed. The lost version would have replaced the base versions.
     fn add_base_of_lost_dots(&self, n: u64, id: FileId, dots: &mut Vec<Dot>) {
-        let is_known =
-            |t: &&PassthroughBinding| !t.base.iter().any(|d| is_lost_dot(&self.committed_seqs, *d));
-        if dots.iter().any(|d| is_lost_dot(&self.committed_seqs, *d))
+        if dots.iter().any(|d| self.is_lost(*d))
             && let Some(all) = self.unbound.get(&(n, id))
-            && let Some(binding) = all.iter().rev().find(is_known)
+            && let Some(binding) = self.last_intact(all)
         {
             dots.extend(&binding.base);
         }
@@ -530,9 +511,7 @@ impl JournalTail {
         if self.files.values().any(uses_overlay) {
             return Ok(());
         }
-        let came =
-            |t: &&PassthroughBinding| !t.base.iter().any(|d| is_lost_dot(&self.committed_seqs, *d));
-        let Some(binding) = binding.iter().rev().find(came) else {
+        let Some(binding) = self.last_intact(&binding) else {
             return Ok(());
         };
         let kind = binding.kind.posix_kind();
@@ -543,19 +522,14 @@ impl JournalTail {
         };
         let size = s.len();
         if size > found.len_max {
-            return set_aside(found.overlay, number, size);
+            let to = move_aside(found.overlay, number)?;
+            tracing::error!(bytes = size, path = %to.display(), "a file is too large to commit; recover the data from this path");
+            return Ok(());
         }
         // A former blob that now exceeds the blob size limit must have changed.
-        let is_same = match binding.kind != FileKind::Large && size > FILE_BYTES_MAX {
-            true => false,
-            false => large::content_id(binding.kind, &*s.file()?)? == binding.blob,
-        };
-        if !is_same {
-            // A commit holds at most one version per file.
-            match self.files.contains_key(&binding.id) {
-                true => self.later.push((binding.id, b)),
-                false => drop(self.files.insert(binding.id, b)),
-            }
+        let has_outgrown = binding.kind != FileKind::Large && size > FILE_BYTES_MAX;
+        if has_outgrown || large::content_id(binding.kind, &*s.file()?)? != binding.blob {
+            self.add_version(binding.id, b);
         }
         Ok(())
     }
@@ -572,7 +546,7 @@ impl JournalTail {
                 if let Some((id, dots)) = c.replaced_versions_mut() {
                     self.add_base_of_lost_dots(n, id, dots);
                 }
-                let c = c.map_dots(|d| match is_lost_dot(&self.committed_seqs, d) {
+                let c = c.map_dots(|d| match self.is_lost(d) {
                     true => Dot::default(),
                     false => d,
                 });
@@ -615,24 +589,18 @@ impl JournalTail {
                     false => objs.get(&blob, ObjectKind::Blob)?,
                 };
                 let data = match manifest::parse_head(&bytes) {
-                    Ok(head) if kind == FileKind::Large => InodeContent::Blob {
-                        id: blob,
-                        len: head.len,
-                        chunked: true,
-                    },
+                    Ok(head) if kind == FileKind::Large => {
+                        InodeContent::stored(kind, blob, head.len)
+                    }
                     _ => InodeContent::Memory(bytes),
                 };
                 // A file may be reopened before the previous content is committed. Later patches
                 // apply to the new starting content, so replace the old data: an old overlay file
                 // would hide the patches.
-                let b = self.files.entry(id).or_insert_with(|| {
-                    let base = base
-                        .into_iter()
-                        .filter(|d| !is_lost_dot(&self.committed_seqs, *d))
-                        .collect();
-                    RecoveredFile::empty(WriteBase::Dots(base), kind.posix_kind(), self.now_ns)
-                });
-                b.data = data;
+                base.retain(|dot| !self.is_lost(*dot));
+                let empty =
+                    RecoveredFile::empty(WriteBase::Dots(base), kind.posix_kind(), self.now_ns);
+                self.files.entry(id).or_insert(empty).data = data;
             }
             JournalPatch::Bytes {
                 id,
@@ -654,7 +622,7 @@ impl JournalTail {
                     b.use_overlay(overlay, file);
                 }
             }
-            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => self.bind(n, p),
+            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => {}
         }
         Ok(())
     }
@@ -664,29 +632,23 @@ impl JournalTail {
         let changes = std::mem::take(&mut self.changes);
         let files = std::mem::take(&mut self.files);
         for (id, b) in std::mem::take(&mut self.later) {
-            match self.files.contains_key(&id) {
-                true => self.later.push((id, b)),
-                false => drop(self.files.insert(id, b)),
-            }
+            self.add_version(id, b);
         }
         if changes.is_empty() && files.is_empty() {
             return None;
         }
         let stamp = counters.peek_stamp(wall_ms);
-        let written = files
-            .into_iter()
-            .enumerate()
-            .map(|(n, (id, b))| WrittenFile {
-                ino: n as u64,
-                id,
-                splits_off: false,
-                spare_id: id,
-                base: b.base,
-                kind: b.kind,
-                data: b.data,
-                prehashed: None,
-                mtime: b.mtime,
-            });
+        let written = (0..).zip(files).map(|(ino, (id, b))| WrittenFile {
+            ino,
+            id,
+            splits_off: false,
+            spare_id: id,
+            base: b.base,
+            kind: b.kind,
+            data: b.data,
+            prehashed: None,
+            mtime: b.mtime,
+        });
         Some(CommitBatch {
             stamp,
             births: counters.births,
@@ -696,12 +658,6 @@ impl JournalTail {
             ..CommitBatch::default()
         })
     }
-}
-
-/// Returns whether a dot belongs to a commit that never completed. The recovery commit takes the
-/// place of such a commit.
-fn is_lost_dot(done: &HashMap<BranchId, u64>, d: Dot) -> bool {
-    done.get(&d.branch).is_some_and(|seq| d.seq > *seq)
 }
 
 impl RecoveredFile {
@@ -724,9 +680,7 @@ impl RecoveredFile {
             if m.len() < end {
                 m.resize(end, 0);
             }
-            if let Some(dest) = m.get_mut(at..end) {
-                dest.copy_from_slice(bytes);
-            }
+            m[at..end].copy_from_slice(bytes);
         }
     }
 
@@ -757,13 +711,6 @@ impl RecoveredFile {
         }
         self.data = InodeContent::Overlay(Arc::new(overlay_file));
     }
-}
-
-/// Moves a file that is too large to commit to `aside/`.
-fn set_aside(overlay: &Path, number: u64, size: u64) -> VolumeResult<()> {
-    let to = move_aside(overlay, number)?;
-    tracing::error!(bytes = size, path = %to.display(), "a file is too large to commit; recover the data from this path");
-    Ok(())
 }
 
 /// Returns the `aside/` directory, which holds files that cannot be committed.

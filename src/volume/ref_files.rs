@@ -12,7 +12,6 @@ use super::VolumeResult;
 use super::removal::HistoryRemover;
 use super::store::VolumeStore;
 use super::view::View;
-use super::warnings::VolumeWarnings;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::merge::ref_table::RefTable;
@@ -28,7 +27,6 @@ pub(super) const HEAD_REF_DIRS: [&str; 2] = ["refs/cellfs/heads", "cellfs-heads"
 pub(super) struct RefFiles {
     store: Arc<VolumeStore>,
     remover: Arc<HistoryRemover>,
-    warnings: Arc<VolumeWarnings>,
     /// The table that the files show. `None` after a start or a failure.
     written: Mutex<Option<Arc<RefTable>>>,
 }
@@ -37,15 +35,10 @@ pub(super) struct RefFiles {
 type RefEdits = BTreeMap<String, Option<Oid>>;
 
 impl RefFiles {
-    pub(super) fn new(
-        store: Arc<VolumeStore>,
-        remover: Arc<HistoryRemover>,
-        warnings: Arc<VolumeWarnings>,
-    ) -> Self {
+    pub(super) fn new(store: Arc<VolumeStore>, remover: Arc<HistoryRemover>) -> Self {
         Self {
             store,
             remover,
-            warnings,
             written: Mutex::default(),
         }
     }
@@ -100,7 +93,7 @@ impl RefFiles {
                  The node tries again at the next git request"
             )
         });
-        self.warnings.set("refs", warning);
+        self.store.warnings.set("refs", warning);
         *written = result.ok();
     }
 
@@ -113,7 +106,7 @@ impl RefFiles {
                 "git clients cannot fetch the default branch until its ref is writable: {cause}"
             )
         });
-        self.warnings.set("default ref", warning);
+        self.store.warnings.set("default ref", warning);
         Ok(result?)
     }
 
@@ -167,10 +160,8 @@ fn edits_between(old: &RefTable, new: &RefTable) -> RefEdits {
     // The default branch otherwise moves when a client fetches. A replaced commit must go at once.
     if old.default != new.default || old.stored.values(REPLACED) != new.stored.values(REPLACED) {
         edits.entry(old.default.clone()).or_insert(None);
-        edits.insert(
-            new.default.clone(),
-            new.stored.values(PUSHED).first().map(|v| v.to),
-        );
+        let pushed = new.stored.values(PUSHED).first().map(|v| v.to);
+        edits.insert(new.default.clone(), pushed);
     }
     edits
 }

@@ -39,8 +39,7 @@ use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::RecordResult;
 use crate::model::record::model::FileKind;
-use crate::model::record::removal::HistoryRemovals;
-use crate::model::record::removal::PurgeOrder;
+use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::storage::chunk::{Sha256, manifest, pointer};
 use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use crate::storage::git::repo::BareRepo;
@@ -174,13 +173,10 @@ impl HistoryRemover {
         for (note, order) in &removals.purges {
             let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
                 || unfinished.contains(&note.to);
+            let has_chunks = !order.large.is_empty() && !done.erased.contains(&note.to);
             let progress = match done.pruned.contains(&note.to) {
                 false => PurgeProgress::Pending,
-                true if has_leftovers
-                    || !order.large.is_empty() && !done.erased.contains(&note.to) =>
-                {
-                    PurgeProgress::Pruned
-                }
+                true if has_leftovers || has_chunks => PurgeProgress::Pruned,
                 true => PurgeProgress::Done,
             };
             all.push((note.to, progress));

@@ -35,30 +35,22 @@ const COMPACTION_SLACK: u64 = 4096;
 /// Whether the local content of a large file is evictable or counts as a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ContentStatus {
-    Cached,
-    Retained,
+    Cached = 1,
+    Retained = 2,
 }
 
+const CACHED: Option<ContentStatus> = Some(ContentStatus::Cached);
+const RETAINED: Option<ContentStatus> = Some(ContentStatus::Retained);
+
 fn encode_record(head: &Oid, state: Option<ContentStatus>) -> [u8; BODY_BYTES] {
-    let mut out = [0; BODY_BYTES];
-    let [first, id @ ..] = &mut out;
-    *first = match state {
-        None => 0,
-        Some(ContentStatus::Cached) => 1,
-        Some(ContentStatus::Retained) => 2,
-    };
-    id.copy_from_slice(head.as_slice());
+    let mut out = [state.map_or(0, |state| state as u8); BODY_BYTES];
+    out[1..].copy_from_slice(head.as_slice());
     out
 }
 
 fn decode_record(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<ContentStatus>)> {
     let [first, id @ ..] = *body;
-    let state = match first {
-        0 => None,
-        1 => Some(ContentStatus::Cached),
-        2 => Some(ContentStatus::Retained),
-        _ => return None,
-    };
+    let state = *[None, CACHED, RETAINED].get(usize::from(first))?;
     Some((Oid::from(id), state))
 }
 
@@ -79,9 +71,7 @@ impl RetainedFileTable {
 
 /// Persistent map from manifest head to `ContentStatus`. See the module documentation.
 #[derive(Debug)]
-pub(super) struct RetainedFileLog {
-    list: Mutex<RetainedFileTable>,
-}
+pub(super) struct RetainedFileLog(Mutex<RetainedFileTable>);
 
 impl RetainedFileLog {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
@@ -94,12 +84,11 @@ impl RetainedFileLog {
         for (head, state) in records {
             list.set(head, state);
         }
-        let list = Mutex::new(list);
-        Ok(Self { list })
+        Ok(Self(Mutex::new(list)))
     }
 
     fn list(&self) -> MutexGuard<'_, RetainedFileTable> {
-        lock(&self.list)
+        lock(&self.0)
     }
 
     fn state_of(&self, head: &Oid) -> Option<ContentStatus> {
@@ -131,7 +120,7 @@ impl RetainedFileLog {
             return Ok(());
         }
         // Update memory even if the write fails: a released copy must stop counting as a replica.
-        if state == Some(ContentStatus::Cached) {
+        if state == CACHED {
             new.iter().for_each(|h| list.set(*h, state));
         }
         write(&mut list, &new, state)?;
@@ -163,14 +152,14 @@ impl Volume {
     /// Returns whether the local content of a large file is only cached and may be evicted.
     #[must_use]
     pub fn is_cached_only(&self, head: &Oid) -> bool {
-        self.retained.state_of(head) == Some(ContentStatus::Cached)
+        self.retained.state_of(head) == CACHED
     }
 
     /// Returns whether a large file counts as a replica and must stay until peers promise to keep a
     /// copy.
     #[must_use]
     pub fn is_retained(&self, head: &Oid) -> bool {
-        self.retained.state_of(head) == Some(ContentStatus::Retained)
+        self.retained.state_of(head) == RETAINED
     }
 
     /// Returns the manifest heads of the retained files. A commit marks a file before it stores the
@@ -194,10 +183,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error. The files then have no state after a restart.
     pub fn mark_cached_unless_retained(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let unknown = |previous: Option<ContentStatus>| previous.is_none();
-        Ok(self
-            .retained
-            .set(heads, Some(ContentStatus::Cached), unknown)?)
+        Ok(self.retained.set(heads, CACHED, |was| was.is_none())?)
     }
 
     /// Marks large files as cached. The caller must hold promises from peers to keep the files.
@@ -205,9 +191,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error. The files are then retained again after a restart.
     pub fn mark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
-        Ok(self
-            .retained
-            .set(heads, Some(ContentStatus::Cached), |_| true)?)
+        Ok(self.retained.set(heads, CACHED, |_| true)?)
     }
 
     /// Clears the cached state of large files, so fetched content is no longer evicted.
@@ -215,8 +199,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the states unchanged.
     pub fn unmark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let is_cached = |previous| previous == Some(ContentStatus::Cached);
-        Ok(self.retained.set(heads, None, is_cached)?)
+        Ok(self.retained.set(heads, None, |was| was == CACHED)?)
     }
 
     /// Durably marks complete large files as retained. Skips cached-only files.
@@ -224,10 +207,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the states unchanged.
     pub fn mark_retained_unless_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
-        let unknown = |previous: Option<ContentStatus>| previous.is_none();
-        Ok(self
-            .retained
-            .set(heads, Some(ContentStatus::Retained), unknown)?)
+        Ok(self.retained.set(heads, RETAINED, |was| was.is_none())?)
     }
 
     /// Durably marks a locally written or added large file as retained, regardless of the previous
@@ -236,9 +216,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the state unchanged.
     pub fn mark_retained(&self, head: &Oid) -> VolumeResult<()> {
-        Ok(self
-            .retained
-            .set(&[*head], Some(ContentStatus::Retained), |_| true)?)
+        Ok(self.retained.set(&[*head], RETAINED, |_| true)?)
     }
 }
 
@@ -261,9 +239,6 @@ mod tests {
     fn any(_: Option<ContentStatus>) -> bool {
         true
     }
-
-    const CACHED: Option<ContentStatus> = Some(ContentStatus::Cached);
-    const RETAINED: Option<ContentStatus> = Some(ContentStatus::Retained);
 
     #[test]
     fn states_survive_restart_and_torn_tail_is_discarded() {

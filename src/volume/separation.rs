@@ -4,8 +4,8 @@
 //! Invariant: after a merge, the separation is committed before the inode table moves, so this
 //! node's mounts never show the joined file. Threads: the volume's, without the lock.
 
-use std::collections::{HashMap, HashSet, VecDeque};
-
+use super::ancestry::RecordFinder;
+use super::blobs::copy_range;
 use super::chain::{self, CommitRequest, DurableCommit};
 use super::commit::{CommitBatch, WriteBase};
 use super::view::View;
@@ -15,14 +15,13 @@ use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::merge::intent::{IntentContext, TypedBlob};
 use crate::model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
-use crate::model::merge::similarity;
-use crate::model::merge::similarity::WriteMethod;
+use crate::model::merge::similarity::{self, WriteMethod};
+use crate::model::record::RecordResult;
 use crate::model::record::change::RecordChange;
-use crate::model::record::commit as record_commit;
 use crate::model::record::commit::{RecordCommit, has_seen};
 use crate::model::record::model::{FileKind, FileLocation, FileVersion};
 use crate::storage::chunk::{ChunkRef, manifest};
-use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
 /// Files are compared by their first bytes up to this length, and longer ones by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
@@ -77,19 +76,11 @@ impl Volume {
     }
 
     fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
-        let evidence = VolumeEvidence {
-            volume: self,
-            commits: HashMap::new(),
-            unvisited: view.heads.iter().map(|head| head.id).collect(),
-            queued: HashSet::new(),
-        };
-        SeparationPlan::new(
-            IntentContext {
-                src: self.source(view),
-                state: &view.state,
-            },
-            evidence,
-        )
+        let mut records = RecordFinder::default();
+        records.add_heads(&view.heads);
+        let (volume, src, state) = (self, self.source(view), &view.state);
+        let evidence = VolumeEvidence { volume, records };
+        SeparationPlan::new(IntentContext { src, state }, evidence)
     }
 
     fn commit_separation(
@@ -111,7 +102,7 @@ impl Volume {
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
-        let stage = MemoryStore::over(view.stage.clone());
+        let stage = view.new_stage();
         let context = self.store.commit_context();
         let prepared = chain::prepare_commit(&context, view, &stage, &request)?;
         chain::make_durable(&context, view, &stage, prepared, reach).map(Some)
@@ -127,25 +118,17 @@ impl Volume {
 /// Reads history and content for one plan. All lookups share a single walk back from the heads.
 struct VolumeEvidence<'a> {
     volume: &'a Volume,
-    commits: HashMap<Dot, Oid>,
-    unvisited: VecDeque<Oid>,
-    queued: HashSet<Oid>,
+    records: RecordFinder<Dot>,
 }
 
 impl VolumeEvidence<'_> {
     fn compare(&self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> VolumeResult<bool> {
         if self.is_long(old)? && self.is_long(new)? {
-            let (old, new) = (
-                self.volume.list_chunks(&old.1)?,
-                self.volume.list_chunks(&new.1)?,
-            );
-            return Ok(similarity::is_chunked_edit(&old, &new));
+            let chunks = |(_, head): TypedBlob| self.volume.list_chunks(&head);
+            return Ok(similarity::is_chunked_edit(&chunks(old)?, &chunks(new)?));
         }
-        Ok(similarity::is_edit(
-            &self.read_start(old)?,
-            &self.read_start(new)?,
-            method,
-        ))
+        let (old, new) = (self.read_start(old)?, self.read_start(new)?);
+        Ok(similarity::is_edit(&old, &new, method))
     }
 
     fn is_long(&self, (kind, blob): TypedBlob) -> VolumeResult<bool> {
@@ -158,42 +141,20 @@ impl VolumeEvidence<'_> {
             return self.volume.read_large(&blob, 0, COMPARED_BYTES_MAX);
         }
         let bytes = self.volume.repo.get(&blob, ObjectKind::Blob)?;
-        Ok(bytes
-            .get(..COMPARED_BYTES_MAX as usize)
-            .unwrap_or(&bytes)
-            .to_vec())
+        Ok(copy_range(&bytes, 0, COMPARED_BYTES_MAX))
     }
 }
 
 impl SeparationContext for VolumeEvidence<'_> {
-    fn find_commit(
-        &mut self,
-        dot: Dot,
-    ) -> crate::model::record::RecordResult<Option<RecordCommit>> {
-        let objects = &*self.volume.repo;
-        if let Some(id) = self.commits.get(&dot) {
-            return record_commit::decode(objects, id).map(Some);
-        }
-        while let Some(id) = self.unvisited.pop_front() {
-            let commit = record_commit::decode(objects, &id)?;
-            let parents = commit.frontier.iter().copied();
-            self.unvisited
-                .extend(parents.filter(|parent| self.queued.insert(*parent)));
-            self.commits.insert(commit.head.stamp.dot(), id);
-            if commit.head.stamp.dot() == dot {
-                return Ok(Some(commit));
-            }
-        }
-        Ok(None)
+    fn find_commit(&mut self, dot: Dot) -> RecordResult<Option<RecordCommit>> {
+        let dot_of = |commit: &RecordCommit| Some(commit.head.stamp.dot());
+        self.records.find(&*self.volume.repo, dot, dot_of)
     }
 
     fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool> {
         // The writer's node has the new content, and decides when it learns of the move.
-        self.compare(old, new, method)
-            .inspect_err(
-                |error| tracing::debug!(%error, "cannot compare the versions of a moved file"),
-            )
-            .ok()
+        let log = |error| tracing::debug!(%error, "cannot compare the versions of a moved file");
+        self.compare(old, new, method).map_err(log).ok()
     }
 
     fn mint_id(&mut self) -> FileId {

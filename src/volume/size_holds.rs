@@ -36,28 +36,20 @@ impl SizeHolds {
         self.lock().remove(&mount);
     }
 
-    /// Makes every mount report the size `old` for a file that now has `new` bytes.
-    pub(super) fn hold(&self, ino: InodeNumber, old: u64, new: u64) {
+    /// Makes every mount report the size `old` for a file that now has `actual` bytes.
+    pub(super) fn hold(&self, ino: InodeNumber, old: u64, actual: u64) {
         for holds in self.lock().values_mut() {
             let earlier = holds.get(&ino).filter(|held| held.actual == old);
             let reported = earlier.map_or(old, |held| held.reported);
-            holds.insert(
-                ino,
-                HeldSize {
-                    reported,
-                    actual: new,
-                },
-            );
+            holds.insert(ino, HeldSize { reported, actual });
         }
     }
 
     /// Returns the size that a mount reports for a file of `actual` bytes.
     #[must_use]
     pub fn reported_size(&self, mount: MountId, ino: InodeNumber, actual: u64) -> u64 {
-        let held = self
-            .lock()
-            .get(&mount)
-            .and_then(|holds| holds.get(&ino).copied());
+        let all = self.lock();
+        let held = all.get(&mount).and_then(|holds| holds.get(&ino));
         held.filter(|held| held.actual == actual)
             .map_or(actual, |held| held.reported)
     }

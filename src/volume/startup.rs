@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
+use super::error::VolumeError;
 use super::recover::temporary::keep_temporary_files_local;
-use super::recover::{
-    PreviousRunState, finish, head_refs, recovery_store_fn, replay_previous_run, restore_objects,
-};
+use super::recover::{PreviousRunState, finish, read_head_refs, restore_objects};
 use super::{Volume, VolumeResult, disk_full};
 use crate::base::clock;
 use crate::storage::journal::RecoveredJournal;
@@ -24,7 +23,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         volume.journal_damage.get_or_init(|| d.to_string());
     }
     let mut left = PreviousRunState {
-        refs: head_refs(volume),
+        refs: read_head_refs(volume.repo.path()),
         overlay: volume.overlay_dir(),
         len_max: volume.file_bytes_max(),
         now_ns: clock::now_ns(),
@@ -35,29 +34,21 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
     if let Err(error) = keep_temporary_files_local(volume, &mut left) {
         tracing::warn!(volume = %volume.name(), %error, "cannot keep the temporary files of an interrupted save on this node");
     }
-    let (done, numbers) = match replay_previous_run(
-        volume,
-        &volume.store.commit_context(),
-        &left,
-        &recovery_store_fn(volume),
-    ) {
-        Ok(done) => done,
-        Err(e) if e.is_full() && left.recovered.damage.is_none() => {
+    let waits_for_space = |e: &VolumeError| {
+        let waits = e.is_full() && left.recovered.damage.is_none();
+        if waits {
             tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");
-            return disk_full::recover_in_memory(volume, left);
         }
-        Err(e) => return Err(e),
+        waits
     };
-    {
-        let mut table = volume.lock();
-        table.counters = numbers;
-        table.view = done.view.clone();
-        table.last_committed = done.committed;
-    }
+    let (done, counters) = match left.commit(volume) {
+        Err(e) if waits_for_space(&e) => return disk_full::recover_in_memory(volume, left),
+        done => done?,
+    };
+    done.install(&mut volume.lock(), counters);
     volume.removals()?;
     match finish(volume, &left, done.recovered_files) {
-        Err(e) if e.is_full() && left.recovered.damage.is_none() => {
-            tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");
+        Err(e) if waits_for_space(&e) => {
             disk_full::defer_recovery(volume, disk_full::DeferredRecovery::Cleanup(Arc::new(left)));
             Ok(())
         }

@@ -13,15 +13,14 @@ use super::ancestry::HeadAncestry;
 use super::chain::{CommitContext, CommitStorage, PreparedCommit};
 use super::inode_table::InodeTable;
 use super::view::View;
+use super::warnings::VolumeWarnings;
 use super::{AuthorIdentity, VolumeResult, derive};
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::model::merge::project::project;
 use crate::model::merge::pushed_tree::have_same_files;
 use crate::model::merge::ref_table::RefTable;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::change::{self, RecordChange};
 use crate::model::record::commit_graph::{CommitGraph, GraphCache};
 use crate::model::record::draft::DotResolver;
 use crate::model::record::model::Record;
@@ -38,6 +37,7 @@ pub struct VolumeStore {
     pub(super) author: AuthorIdentity,
     pub(super) repo: Arc<BareRepo>,
     pub(super) cache: TrieCache,
+    pub(super) warnings: VolumeWarnings,
     journal: Arc<Journal>,
     table: Arc<Mutex<InodeTable>>,
     graph: GraphCache,
@@ -56,6 +56,7 @@ impl VolumeStore {
         table: Arc<Mutex<InodeTable>>,
     ) -> Self {
         Self {
+            warnings: VolumeWarnings::new(name.clone()),
             name,
             dir: dir.to_owned(),
             author,
@@ -105,6 +106,11 @@ impl VolumeStore {
         Ok(table)
     }
 
+    /// Returns the commit that the ref file of the default branch shows to git clients.
+    pub(super) fn shown_commit(&self, view: &View) -> VolumeResult<Option<Oid>> {
+        Ok(self.repo.get_ref(&self.ref_table(view)?.default))
+    }
+
     /// Returns the node that made a commit in the history of a view.
     #[must_use]
     pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
@@ -142,38 +148,6 @@ impl VolumeStore {
         }
     }
 
-    /// Applies changes of files to `next`, a commit on `view`, and updates the commit's tree.
-    pub(super) fn apply(
-        &self,
-        view: &View,
-        stage: &MemoryStore,
-        changes: &[RecordChange],
-        next: &mut PreparedCommit,
-    ) -> VolumeResult<()> {
-        let before = next.state;
-        self.apply_to_state(view, stage, changes, next)?;
-        next.tree = project(
-            self.source_of(stage),
-            Some((&before, next.tree)),
-            &next.state,
-        )?;
-        Ok(())
-    }
-
-    /// Like [`Self::apply`], but leaves the tree as it is. This suits changes of refs.
-    pub(super) fn apply_to_state(
-        &self,
-        view: &View,
-        stage: &MemoryStore,
-        changes: &[RecordChange],
-        next: &mut PreparedCommit,
-    ) -> VolumeResult<()> {
-        let src = self.source_of(stage);
-        let dots = HeadAncestry::new(self.repo.clone(), &view.heads);
-        next.state = change::apply(src, &dots, &next.state, next.stamp, changes)?;
-        Ok(())
-    }
-
     /// Gives `next` a content commit on `parents`. A parent that contains the other parents and has
     /// the same files is used as it is.
     pub(super) fn merge_content(
@@ -190,15 +164,14 @@ impl VolumeStore {
                 return Ok(());
             }
         }
-        next.write_content(&self.commit_context(), stage, parents, message)
+        next.write_content(&self.commit_context(), stage, parents, message, &[])
     }
 }
 
 impl CommitStorage for VolumeStore {
     fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         let log = || self.journal.append(&JournalEntry::Objects(pack));
-        self.repo.hold(objects, log)?;
-        Ok(())
+        Ok(self.repo.hold(objects, log)?)
     }
 
     fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {

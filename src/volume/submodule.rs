@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use super::VolumeResult;
 use super::inode::{InodeNumber, VolumeInode};
-use super::inode_table::InodeTable;
-use crate::base::id::{FileId, Oid};
+use super::inode_table::{InodeTable, null_oid};
+use crate::base::id::FileId;
 use crate::model::merge::git_import::PATH_BIT;
 use crate::model::merge::visible::{VersionRef, VisibleEntry, default_mode};
 use crate::model::record::change::{PENDING_DOT, RecordChange};
@@ -67,11 +67,8 @@ impl InodeTable {
                 | RecordChange::Field { id, .. } => [Some(id), None],
                 _ => continue,
             };
-            for directory in named
-                .into_iter()
-                .flatten()
-                .filter_map(|id| self.pushed_directory(*id))
-            {
+            let ids = named.into_iter().flatten();
+            for directory in ids.filter_map(|id| self.pushed_directory(*id)) {
                 if !directory.shown.blob.is_null()
                     && let Some((parent, name)) = &directory.place
                     && recorded.insert(directory.ino)
@@ -81,7 +78,7 @@ impl InodeTable {
                         parent: self.inode(*parent)?.id(),
                         name: name.clone(),
                         kind: FileKind::Dir,
-                        blob: Oid::null(gix::hash::Kind::Sha1),
+                        blob: null_oid(),
                     }));
                 }
             }
@@ -96,7 +93,7 @@ impl InodeTable {
     pub(super) fn mark_recorded(&mut self, directories: &BTreeSet<InodeNumber>) {
         for ino in directories {
             if let Some(directory) = self.inodes.get_mut(ino) {
-                directory.shown.blob = Oid::null(gix::hash::Kind::Sha1);
+                directory.shown.blob = null_oid();
             }
         }
     }
@@ -147,11 +144,7 @@ impl InodeTable {
             },
             _ => RecordChange::Drop {
                 id,
-                content: link
-                    .content
-                    .iter()
-                    .map(|version| version.stamp.dot())
-                    .collect(),
+                content: link.content.iter().map(|it| it.stamp.dot()).collect(),
                 location,
             },
         }))

@@ -8,52 +8,37 @@
 
 use std::collections::HashMap;
 
+use gix::bstr::ByteSlice;
+
 use super::VolumeResult;
-use super::paths::attributes_in;
+use super::paths::{attributes_in, names_from_root, new_place, place_in_state};
 use super::view::View;
 use crate::base::id::FileId;
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::size;
-use crate::model::merge_drivers::attributes;
-use crate::model::merge_drivers::attributes::GitAttributesFile;
+use crate::model::merge_drivers::attributes::{self, GitAttributesFile};
 use crate::model::record::RecordStore;
 use crate::model::record::change::RecordChange;
 
-/// Files nested deeper than this limit use the volume's threshold.
-const DEPTH_MAX: usize = 4096;
 /// git reads no rule file above this size.
 const RULE_FILE_BYTES_MAX: u64 = 100 << 20;
-
-type ParentAndName = (FileId, EntryName);
 
 /// Looks up the thresholds for the files of a commit.
 pub(super) struct ThresholdResolver<'a> {
     src: RecordStore<'a>,
     base: &'a View,
     /// Locations of the files that the commit creates or moves.
-    places: HashMap<FileId, ParentAndName>,
+    places: HashMap<FileId, (FileId, &'a EntryName)>,
     files: HashMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 impl<'a> ThresholdResolver<'a> {
-    pub(super) fn new(src: RecordStore<'a>, base: &'a View, changes: &[RecordChange]) -> Self {
-        let mut places = HashMap::new();
-        for c in changes {
-            if let RecordChange::Create {
-                id, parent, name, ..
-            }
-            | RecordChange::Move {
-                id, parent, name, ..
-            } = c
-            {
-                places.insert(*id, (*parent, name.clone()));
-            }
-        }
+    pub(super) fn new(src: RecordStore<'a>, base: &'a View, changes: &'a [RecordChange]) -> Self {
         Self {
             src,
             base,
-            places,
+            places: changes.iter().filter_map(new_place).collect(),
             files: HashMap::new(),
         }
     }
@@ -61,10 +46,11 @@ impl<'a> ThresholdResolver<'a> {
     /// Returns the maximum size for storing a file as a git blob, or `None` if no attribute
     /// applies.
     pub(super) fn threshold_for(&mut self, id: FileId) -> VolumeResult<Option<u64>> {
-        let Some(names) = self.path_components(id)? else {
-            return Ok(None);
-        };
-        self.threshold_at(&names)
+        let names = names_from_root(id, |id| match self.places.get(&id) {
+            Some((dir, name)) => Ok(Some((*dir, (*name).clone()))),
+            None => place_in_state(self.src, &self.base.state, id),
+        })?;
+        names.map_or(Ok(None), |names| self.threshold_at(&names))
     }
 
     /// Like [`Self::threshold_for`], for the components of a path.
@@ -97,38 +83,13 @@ impl<'a> ThresholdResolver<'a> {
         Ok(value.map(|bytes| bytes.min(FILE_BYTES_MAX)))
     }
 
-    fn place(&self, id: FileId) -> VolumeResult<Option<ParentAndName>> {
-        if let Some(place) = self.places.get(&id) {
-            return Ok(Some(place.clone()));
-        }
-        let record = self.base.state.record(self.src, id)?;
-        let place = record.and_then(|r| r.name_entry());
-        Ok(place.map(|p| (p.parent, p.name)))
-    }
-
-    fn path_components(&self, id: FileId) -> VolumeResult<Option<Vec<EntryName>>> {
-        let mut names = Vec::new();
-        let mut at = id;
-        while at != FileId::ROOT {
-            let place = self.place(at)?.filter(|_| names.len() < DEPTH_MAX);
-            let Some((parent, name)) = place else {
-                return Ok(None);
-            };
-            names.push(name);
-            at = parent;
-        }
-        names.reverse();
-        Ok(Some(names))
-    }
-
     /// Returns a directory's `.gitattributes` if the file mentions `large` or `filter`.
     fn relevant_attributes(&mut self, dir: &[u8]) -> VolumeResult<Option<Vec<u8>>> {
         if let Some(known) = self.files.get(dir) {
             return Ok(known.clone());
         }
         let found = attributes_in(&*self.base.stage, &self.base.tree, dir)?;
-        let has = |bytes: &[u8], word: &[u8]| bytes.windows(word.len()).any(|w| w == word);
-        let found = found.filter(|b| has(b, b"large") || has(b, b"filter"));
+        let found = found.filter(|text| text.contains_str("large") || text.contains_str("filter"));
         let found = found.map(|b| b.as_ref().clone());
         self.files.insert(dir.to_vec(), found.clone());
         Ok(found)

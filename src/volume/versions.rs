@@ -27,8 +27,7 @@ use crate::base::{format, ref_name};
 use crate::model::evidence::ContentEvidence;
 use crate::model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
 use crate::model::record::cache::TrieCache;
-use crate::model::record::commit;
-use crate::model::record::commit::RecordCommit;
+use crate::model::record::commit::{self, RecordCommit};
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
 use crate::model::record::state::RecordState;
@@ -213,27 +212,14 @@ impl VersionIndex {
                 });
             }
         }
-        visit_large_contents(
-            volume,
-            before.as_ref(),
-            view,
-            &mut |id, content, is_current| {
-                self.lifetime_mut(id, content).is_current = is_current;
-            },
-        )?;
+        visit_large_contents(volume, before.as_ref(), view, &mut |id, it, is_current| {
+            self.lifetime_mut(id, it).is_current = is_current;
+        })?;
         let removals = volume.removals()?;
-        for lifetime in (self
-            .contents
-            .values_mut()
-            .flat_map(|it| it.files.values_mut()))
-        .filter(|_| !removals.points.is_empty())
-        {
+        for lifetime in self.lifetimes_mut().filter(|_| !removals.points.is_empty()) {
             // This node was away during the cut, and never gets the commit that removed the version.
-            let stand_ins: Option<Vec<_>> = lifetime
-                .written
-                .iter()
-                .map(|it| removals.stand_in(it.dot()))
-                .collect();
+            let written = lifetime.written.iter();
+            let stand_ins: Option<Vec<_>> = written.map(|it| removals.stand_in(it.dot())).collect();
             if let Some(points) =
                 stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
             {
@@ -249,18 +235,8 @@ impl VersionIndex {
                 lifetime.written.push(version.stamp);
                 lifetime.removed.push(version.stamp);
             }
-            if let Some((path, number)) = version.place
-                && (self.deleted_files.get(&version.file)).is_none_or(|it| it.stamp < version.stamp)
-            {
-                let stamp = version.stamp;
-                (self.deleted_files).insert(
-                    version.file,
-                    Arc::new(DeletedFile {
-                        stamp,
-                        path,
-                        number,
-                    }),
-                );
+            if let Some(place) = version.place {
+                self.note_deletion(version.file, version.stamp, place);
             }
         }
         Ok(())
@@ -333,14 +309,13 @@ impl VersionIndex {
             let had_heads = !history.heads.is_empty();
             history
                 .heads
-                .retain(|head| volume.repo.has(head).unwrap_or(false));
-            history
-                .files
-                .values_mut()
-                .for_each(|it| it.is_current = false);
-            contents.extend(
-                (!had_heads || !history.heads.is_empty()).then_some((Sha256(sha256), history)),
-            );
+                .retain(|it| volume.repo.has(it).unwrap_or(false));
+            for lifetime in history.files.values_mut() {
+                lifetime.is_current = false;
+            }
+            if !had_heads || !history.heads.is_empty() {
+                contents.insert(Sha256(sha256), history);
+            }
         }
         Self {
             contents,
@@ -354,22 +329,41 @@ impl VersionIndex {
     /// # Errors
     /// Fails on an I/O error.
     pub fn save(&mut self, volume: &Volume) -> VolumeResult<()> {
-        for lifetime in self
-            .contents
-            .values_mut()
-            .flat_map(|it| it.files.values_mut())
-        {
+        for lifetime in self.lifetimes_mut() {
             for stamps in [&mut lifetime.written, &mut lifetime.removed] {
                 stamps.sort_unstable();
                 stamps.dedup();
             }
         }
-        let all: Vec<_> = self
-            .contents
-            .iter()
-            .map(|(sha256, it)| (sha256.0, it))
-            .collect();
+        let all = Vec::from_iter(self.contents.iter().map(|(sha256, it)| (sha256.0, it)));
         Ok(LIFETIMES_FORMAT.write(&volume.dir().join(LIFETIMES_FILE), &all)?)
+    }
+
+    fn lifetimes_mut(&mut self) -> impl Iterator<Item = &mut VersionLifetime> {
+        self.contents
+            .values_mut()
+            .flat_map(|it| it.files.values_mut())
+    }
+
+    /// Remembers the last path and number of copies of a file, unless a later deletion is known.
+    fn note_deletion(
+        &mut self,
+        id: FileId,
+        stamp: Stamp,
+        (path, number): (Vec<u8>, Option<CopyNumber>),
+    ) {
+        if self
+            .deleted_files
+            .get(&id)
+            .is_none_or(|it| it.stamp < stamp)
+        {
+            let deleted = DeletedFile {
+                stamp,
+                path,
+                number,
+            };
+            self.deleted_files.insert(id, Arc::new(deleted));
+        }
     }
 
     fn lifetime_mut(
@@ -404,19 +398,9 @@ impl VersionIndex {
                 if let Some(record) = old
                     && !before.is_empty()
                     && now.is_none_or(|it| it.name_entry().is_none())
-                    && self
-                        .deleted_files
-                        .get(&id)
-                        .is_none_or(|it| it.stamp < stamp)
                     && let Some(path) = path_in_state(src, parent, id)?
                 {
-                    let number = own_copy_number(record);
-                    let deleted = DeletedFile {
-                        stamp,
-                        path,
-                        number,
-                    };
-                    self.deleted_files.insert(id, Arc::new(deleted));
+                    self.note_deletion(id, stamp, (path, own_copy_number(record)));
                 }
                 Ok(())
             })?;
@@ -441,10 +425,7 @@ impl VersionIndex {
                     self.ref_values.entry(*tip).or_default().written.push(stamp);
                 }
             }
-            for (tip, _) in before
-                .difference(&after)
-                .filter(|(_, is_public)| *is_public)
-            {
+            for (tip, _is_public) in before.difference(&after).filter(|it| it.1) {
                 self.ref_values.entry(*tip).or_default().removed.push(stamp);
             }
         }
@@ -461,12 +442,6 @@ impl VersionIndex {
     #[must_use]
     pub fn deleted_file(&self, id: FileId) -> Option<Arc<DeletedFile>> {
         self.deleted_files.get(&id).cloned()
-    }
-
-    /// Returns the commits that removed a version of a file or a value of a ref.
-    pub fn removing_commits(&self) -> impl Iterator<Item = &Stamp> {
-        let files = self.contents.values().flat_map(|it| it.files.values());
-        (files.chain(self.ref_values.values())).flat_map(|it| &it.removed)
     }
 
     /// Returns whether a git push came before any write to the folder.
@@ -487,14 +462,8 @@ impl VersionIndex {
     ) -> VolumeResult<RefContents> {
         let mut tips = HashSet::new();
         if let Some(view) = &self.view {
-            tips.extend(
-                volume
-                    .store
-                    .ref_table(view)?
-                    .visible
-                    .values()
-                    .map(|it| it.to),
-            );
+            let refs = volume.store.ref_table(view)?;
+            tips.extend(refs.visible.values().map(|it| it.to));
         }
         self.current_refs.set_tips(&volume.repo, tips)?;
         // Most former values are ancestors of current values, and need no walk of their own.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::commit::{UnrecordedCommit, has_seen, join_seen};
+use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::model::record::state::RecordState;
 use crate::storage::git::objects::MemoryStore;
 
@@ -33,6 +34,18 @@ impl HeadInfo {
     pub fn has_seen(&self, dot: Dot) -> bool {
         has_seen(&self.seen, dot)
     }
+
+    /// Lists the purges of `removals` that the head has not seen.
+    pub(super) fn unseen_purges<'a>(
+        &self,
+        removals: &'a HistoryRemovals,
+    ) -> impl Iterator<Item = &'a PurgeOrder> {
+        let unseen = removals
+            .purges
+            .iter()
+            .filter(|it| !self.has_seen(it.0.stamp.dot()));
+        unseen.map(|it| &it.1)
+    }
 }
 
 /// The merged state of a frontier. A pure function of `heads`.
@@ -52,6 +65,11 @@ pub struct View {
 }
 
 impl View {
+    /// Returns an empty stage for the objects of a commit on the view.
+    pub(super) fn new_stage(&self) -> MemoryStore {
+        MemoryStore::over(self.stage.clone())
+    }
+
     /// Returns the record commits of the heads.
     #[must_use]
     pub fn head_ids(&self) -> Vec<Oid> {

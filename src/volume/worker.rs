@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use super::chain::{self, JournalCoverage, PreparedCommit};
 use super::commit::{self, CommitBatch, CommitScope, WriteBase};
+use super::error::VolumeError;
 use super::inode::InodeNumber;
-use super::inode_table::CacheInvalidation;
 use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
 use super::view::View;
@@ -143,26 +143,19 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                         Err(_) => break,
                     }
                 }
-                let done = w
-                    .admit_heads(&all)
-                    .and_then(|()| volume.removals().map(drop));
+                let done = w.admit_heads(&all).and_then(|()| volume.removals());
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
                 }
                 for r in replies {
-                    let answer = match &done {
-                        Ok(()) => Ok(()),
-                        Err(e) => Err(super::error::VolumeError::Record(e.to_string())),
-                    };
-                    reply_to(&r, answer);
+                    let answer = done.as_ref().map(drop);
+                    reply_to(&r, answer.map_err(|e| VolumeError::Record(e.to_string())));
                 }
             }
             Ok(WorkerRequest::Run(job)) => job(&mut w),
             Ok(WorkerRequest::Stop(reply)) => {
-                w.prehash.cancel();
-                let done = w.commit(true).and_then(|()| w.flush_held());
-                w.prehash.cancel();
+                let done = w.commit_for_exit();
                 if done.is_ok() {
                     w.convert_overlays_to_containers();
                 }
@@ -174,10 +167,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     }
 }
 
-pub(super) fn reply_to<T>(
-    to: &std::sync::mpsc::SyncSender<VolumeResult<T>>,
-    answer: VolumeResult<T>,
-) {
+pub(super) fn reply_to<T>(to: &SyncSender<T>, answer: T) {
     if to.try_send(answer).is_err() {
         tracing::debug!("dropping a reply: the caller stopped waiting");
     }
@@ -192,6 +182,15 @@ impl VolumeWorker<'_> {
     /// Commits the changes that are due, except for large files that still need prehashing.
     pub(super) fn commit_prehashed(&mut self) -> VolumeResult<()> {
         self.commit_scope(CommitScope::Prehashed)
+    }
+
+    /// Commits and packs everything, and leaves no prehash thread behind.
+    pub(super) fn commit_for_exit(&mut self) -> VolumeResult<()> {
+        self.prehash.cancel();
+        let done = self.commit(true).and_then(|()| self.flush_held());
+        // The commit may have started the thread again.
+        self.prehash.cancel();
+        done
     }
 
     fn commit_scope(&mut self, what: CommitScope) -> VolumeResult<()> {
@@ -209,10 +208,7 @@ impl VolumeWorker<'_> {
             self.commit_batch(b)?;
         }
         for _ in 0..FLUSH_COMMITS_MAX {
-            let batch = {
-                let mut table = self.volume.lock();
-                commit::take_batch(self.volume, &mut table, what)
-            };
+            let batch = commit::take_batch(self.volume, &mut self.volume.lock(), what);
             if batch.is_empty() {
                 break;
             }
@@ -229,17 +225,13 @@ impl VolumeWorker<'_> {
     /// Releases the overlay files of files committed a while ago, and deletes unreferenced overlay
     /// files.
     fn release_old_overlays(&mut self) {
-        while let Some((since, ino)) = self.committed_overlays.front().copied()
-            && (self.committed_overlays.len() > OVERLAYS_KEPT_MAX || since.elapsed() > OVERLAY_KEPT)
+        let (volume, queue) = (self.volume, &mut self.committed_overlays);
+        while let Some((since, ino)) = queue.front().copied()
+            && (queue.len() > OVERLAYS_KEPT_MAX || since.elapsed() > OVERLAY_KEPT)
         {
-            self.committed_overlays.pop_front();
-            if !self
-                .committed_overlays
-                .iter()
-                .any(|(_, later)| *later == ino)
-            {
-                self.volume
-                    .release_overlay_if_clean(&mut self.volume.lock(), ino);
+            queue.pop_front();
+            if !queue.iter().any(|(_, later)| *later == ino) {
+                volume.release_overlay_if_clean(&mut volume.lock(), ino);
             }
         }
         if self.passthrough_polled_at.elapsed() >= OPEN_FILES_EVERY {
@@ -262,26 +254,21 @@ impl VolumeWorker<'_> {
 
     fn commit_batch(&mut self, batch: CommitBatch) -> VolumeResult<()> {
         let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
-        let base = self.volume.view();
+        let (volume, base) = (self.volume, self.volume.view());
         let keep = |stage: &dyn ObjectStore, what, data: &_, prehashed: Option<&_>| {
-            self.volume.store_content(stage, what, data, prehashed)
+            volume.store_content(stage, what, data, prehashed)
         };
-        let pin = |blobs: &_| self.volume.rebind_to_committed(blobs);
-        let mut done = match commit::write_batch(
-            &self.volume.store.commit_context(),
-            &base,
-            &batch,
-            &keep,
-            &pin,
-        ) {
+        let pin = |blobs: &_| volume.rebind_to_committed(blobs);
+        let context = volume.store.commit_context();
+        let mut done = match commit::write_batch(&context, &base, &batch, &keep, &pin) {
             Ok(done) => done,
             Err(e) => {
                 self.failed = Some(batch);
-                self.volume.set_commit_error(Some(e.to_string()));
+                volume.set_commit_error(Some(e.to_string()));
                 return Err(e);
             }
         };
-        self.volume.set_commit_error(None);
+        volume.set_commit_error(None);
         let now = Instant::now();
         let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
         self.committed_overlays
@@ -290,33 +277,23 @@ impl VolumeWorker<'_> {
             if let WriteBase::Shown(s) = &w.base
                 && s.kind == FileKind::Large
             {
-                self.volume.note_superseded(w.ino, s.blob);
+                volume.note_superseded(w.ino, s.blob);
             }
         }
-        let mut stale = Vec::new();
-        let compare;
-        {
-            let mut table = self.volume.lock();
-            commit::mark_committed(&mut table, &batch, &done);
-            compare = batch.detached || done.contested || !table.stale.is_empty();
-            if compare {
-                let views = (&base, &done.durable.view);
-                self.volume
-                    .reconcile_views(&mut table, views, ChangeOrigin::Mounts, &mut stale)?;
-            }
+        let (mut table, mut stale) = (volume.lock(), Vec::new());
+        commit::mark_committed(&mut table, &batch, &done);
+        let (pack, new) = (done.durable.pack.take(), &done.durable);
+        // Without a conflict, the table shows the new view already.
+        let compare = batch.detached || done.contested || !table.stale.is_empty();
+        if compare {
+            let views = (&base, &new.view);
+            volume.reconcile_views(&mut table, views, ChangeOrigin::Mounts, &mut stale)?;
         }
-        let pack = done.durable.pack.take();
-        self.volume
-            .listener
-            .committed(self.volume.name(), &done.durable.head, pack);
-        self.volume.invalidate_mounts(None, stale);
-        self.trim_journal(&done.durable.view);
-        if compare
-            && let Some(fixed) = or_warn(
-                self.volume
-                    .separate_after_commit(&batch, &done.durable.view),
-            )
-        {
+        drop(table);
+        volume.listener.committed(volume.name(), &new.head, pack);
+        volume.invalidate_mounts(None, stale);
+        self.trim_journal(&new.view);
+        if compare && let Some(fixed) = or_warn(volume.separate_after_commit(&batch, &new.view)) {
             self.show_commit(fixed)?;
         }
         self.repack_if_needed();
@@ -332,10 +309,9 @@ impl VolumeWorker<'_> {
     ) -> Option<WorkerRequest> {
         let took = took.min(Duration::from_millis(100));
         let has_more_work = self.volume.woken.load(Ordering::Acquire);
-        self.busy = if has_more_work {
-            self.busy + took
-        } else {
-            Duration::ZERO
+        self.busy = match has_more_work {
+            true => self.busy + took,
+            false => Duration::ZERO,
         };
         let pause = match self.busy > BUSY_AFTER {
             true => took * 2,
@@ -385,13 +361,16 @@ impl VolumeWorker<'_> {
         if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view)) {
             return self.show_commit(fixed);
         }
-        let mut stale = Vec::new();
-        {
-            let mut table = self.volume.lock();
-            table.counters.observe_heads(&view.heads);
-            table.view = view.clone();
-            self.reconcile_all(&mut table, &base, &view, &mut stale)?;
-        }
+        let (mut table, mut stale) = (self.volume.lock(), Vec::new());
+        table.counters.observe_heads(&view.heads);
+        table.view = view.clone();
+        self.volume.reconcile_views(
+            &mut table,
+            (&base, &view),
+            ChangeOrigin::Elsewhere,
+            &mut stale,
+        )?;
+        drop(table);
         self.volume.invalidate_mounts(None, stale);
         self.repack_if_needed();
         Ok(())
@@ -424,10 +403,9 @@ impl VolumeWorker<'_> {
             let is_idle = table.dirty.is_empty()
                 && table.write_passthrough.is_empty()
                 && self.failed.is_none();
-            return if is_idle {
-                IDLE_CHECK_EVERY
-            } else {
-                OPEN_FILES_EVERY
+            return match is_idle {
+                true => IDLE_CHECK_EVERY,
+                false => OPEN_FILES_EVERY,
             };
         }
         FLUSH_WHEN_IDLE
@@ -465,10 +443,8 @@ impl VolumeWorker<'_> {
                 tracing::warn!(error = %e, "repack failed");
             }
         };
-        match std::thread::Builder::new()
-            .name("repack".to_owned())
-            .spawn(work)
-        {
+        let thread = std::thread::Builder::new().name("repack".to_owned());
+        match thread.spawn(work) {
             Ok(t) => self.repacking = Some(t),
             Err(e) => tracing::warn!(error = %e, "cannot start the repack thread"),
         }
@@ -481,27 +457,16 @@ impl VolumeWorker<'_> {
         }
     }
 
-    /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
-    pub(super) fn reconcile_all(
-        &self,
-        table: &mut super::inode_table::InodeTable,
-        from: &View,
-        to: &View,
-        stale: &mut Vec<CacheInvalidation>,
-    ) -> VolumeResult<()> {
-        self.volume
-            .reconcile_views(table, (from, to), ChangeOrigin::Elsewhere, stale)
-    }
-
     /// Makes a durable commit the view, and announces the commit.
     fn show_commit(&self, new: chain::DurableCommit) -> VolumeResult<()> {
         let (volume, mut stale) = (self.volume, Vec::new());
         let mut table = volume.lock();
         table.last_committed = Some(new.record);
         let before = std::mem::replace(&mut table.view, new.view.clone());
+        let views = (&before, &new.view);
         let shown = match before.state == new.view.state {
             true => Ok(()),
-            false => self.reconcile_all(&mut table, &before, &new.view, &mut stale),
+            false => volume.reconcile_views(&mut table, views, ChangeOrigin::Elsewhere, &mut stale),
         };
         drop(table);
         volume
@@ -530,11 +495,8 @@ impl CommitWriter for VolumeWorker<'_> {
     }
 
     fn next_commit(&self, base: &View) -> PreparedCommit {
-        let (stamp, births) = self
-            .volume
-            .lock()
-            .counters
-            .take_stamp(&base.heads, clock::now_ms());
+        let mut table = self.volume.lock();
+        let (stamp, births) = table.counters.take_stamp(&base.heads, clock::now_ms());
         PreparedCommit::checkpoint(base, stamp, births)
     }
 
@@ -566,10 +528,7 @@ impl CommitWriter for VolumeWorker<'_> {
     }
 
     fn flush_held_or_warn(&mut self) -> bool {
-        if self
-            .flush_failed_at
-            .is_some_and(|t| t.elapsed() < RETRY_AFTER)
-        {
+        if matches!(self.flush_failed_at, Some(time) if time.elapsed() < RETRY_AFTER) {
             return false;
         }
         let done = self.flush_held();

@@ -41,6 +41,6 @@ pub(super) trait CommitWriter {
     /// the commit given to a client.
     fn checkpoint(&mut self, view: &View) -> VolumeResult<()> {
         let next = self.next_commit(view);
-        self.install(view, &MemoryStore::over(view.stage.clone()), next)
+        self.install(view, &view.new_stage(), next)
     }
 }

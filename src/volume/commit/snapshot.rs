@@ -10,10 +10,8 @@ use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::stamp::Dot;
-use crate::model::merge::intent;
-use crate::model::merge::intent::IntentContext;
-use crate::model::merge::visible;
-use crate::model::merge::visible::EntryRole;
+use crate::model::merge::intent::{self, IntentContext};
+use crate::model::merge::visible::{self, EntryRole};
 use crate::model::record::change::RecordChange;
 use crate::volume::Volume;
 use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
@@ -96,12 +94,8 @@ fn links_of(table: &InodeTable, file: FileId) -> Vec<FileId> {
         return Vec::new();
     };
     let others = i.other_names.iter().flat_map(|o| &o.link);
-    i.shown
-        .link_records
-        .iter()
-        .chain(others)
-        .map(|l| l.id)
-        .collect()
+    let links = i.shown.link_records.iter().chain(others);
+    links.map(|link| link.id).collect()
 }
 
 /// Takes a snapshot of the changes that are ready to commit.
@@ -146,16 +140,14 @@ pub(in crate::volume) fn take_batch(
 
 /// Returns the files that are still being written, whose changes wait for a later commit.
 fn files_held_back(table: &InodeTable, ready: &BTreeSet<InodeNumber>) -> BTreeSet<FileId> {
-    let ids: HashSet<FileId> = ready
-        .iter()
-        .filter_map(|i| table.inodes.get(i).map(VolumeInode::id))
-        .collect();
+    let inode = |ino| table.inodes.get(ino);
+    let ids: HashSet<FileId> = ready.iter().filter_map(inode).map(|i| i.id()).collect();
     let waits = table.dirty.iter().filter(|i| !ready.contains(*i));
     // If the commit already has content for a file, passthrough writes to the file go into the next
     // commit and do not hold the file back.
     let is_next = |id: FileId| ids.contains(&id) || table.rewritten.contains(&id);
     waits
-        .filter_map(|i| table.inodes.get(i))
+        .filter_map(inode)
         .filter(|i| !(i.is_write_passthrough() && is_next(i.id())))
         .map(VolumeInode::id)
         .collect()
@@ -171,22 +163,15 @@ fn take_content(
     batch: &mut CommitBatch,
 ) {
     let fresh = table.allocate_file_id();
-    if table
-        .inodes
-        .get(&ino)
-        .is_some_and(|i| i.is_write_passthrough())
-    {
-        // Passthrough writes made after the prehash go into the next commit.
-        table.detect_writes(ino);
-    }
+    // Passthrough writes made after the prehash go into the next commit.
+    table.detect_writes(ino);
     let Some(i) = table.inodes.get_mut(&ino) else {
         return;
     };
     if batch.held.contains(&i.id()) {
         return;
     }
-    let wrote = i.dirty;
-    i.dirty = None;
+    let wrote = i.dirty.take();
     table.dirty.remove(&ino);
     table.waiting.end(ino);
     table.committing.insert(ino);
@@ -214,10 +199,9 @@ fn take_content(
         id: i.id(),
         spare_id: fresh,
         splits_off: apart,
-        base: if i.is_new {
-            WriteBase::Nothing
-        } else {
-            WriteBase::Shown(Box::new(i.shown.clone()))
+        base: match i.is_new {
+            true => WriteBase::Nothing,
+            false => WriteBase::Shown(Box::new(i.shown.clone())),
         },
         kind: i.kind,
         data: i.data.clone(),
@@ -266,14 +250,13 @@ fn show_new_version(inode: &mut VolumeInode, dot: Dot, keeps_name: bool, new_id:
 /// Marks the inodes whose names or attributes are in the batch as being committed.
 fn take_touched_inodes(table: &mut InodeTable, batch: &CommitBatch) {
     // Held files keep placeholder dots until a later commit.
-    let touched: Vec<InodeNumber> = table.touched.iter().copied().collect();
-    let (stay, go): (HashSet<InodeNumber>, HashSet<InodeNumber>) =
-        touched.into_iter().partition(|i| {
-            table
-                .inodes
-                .get(i)
-                .is_some_and(|i| batch.held.contains(&i.id()))
-        });
+    let is_held = |ino: &InodeNumber| {
+        table
+            .inodes
+            .get(ino)
+            .is_some_and(|i| batch.held.contains(&i.id()))
+    };
+    let (stay, go): (HashSet<_>, HashSet<_>) = table.touched.iter().copied().partition(is_held);
     table.committing.extend(&go);
     for ino in &go {
         if let Some(i) = table.inodes.get_mut(ino) {

@@ -7,23 +7,23 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
-use super::graph::RecordFinder;
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, read_pointer};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
+use crate::base::stamp::Dot;
 use crate::model::merge::pushed_tree::have_same_files;
 use crate::model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use crate::model::merge::{escape, visible};
 use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
+use crate::model::record::git_commit::{self, GitCommit};
 use crate::model::record::model::FileKind;
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordResult, RecordStore, commit, git_tree};
 use crate::storage::git::objects::ObjectStore;
 use crate::storage::git::repo::BareRepo;
+use crate::volume::ancestry::RecordFinder;
 use crate::volume::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
@@ -55,7 +55,8 @@ pub(super) struct ExportInput {
 pub(super) struct CommitExporter {
     pub(super) index: ExportIndex,
     graph: GraphCache,
-    records: RecordFinder,
+    /// Finds the record commit that was made together with a content commit.
+    records: RecordFinder<(Dot, Oid)>,
 }
 
 impl CommitExporter {
@@ -74,7 +75,7 @@ impl CommitExporter {
         if is_folder_commit(&commit) {
             predecessors.clone_from(&commit.parents);
             if let Some(dot) = dot_of(&commit)
-                && let Some(record) = self.records.find(objects, from.heads, dot, id)?
+                && let Some(record) = self.find_record(from, (dot, id))?
             {
                 state = Some(record.state);
                 for head in &record.frontier {
@@ -91,11 +92,20 @@ impl CommitExporter {
         })
     }
 
-    fn exported(&self, id: Oid) -> ExportedCommit {
-        self.index.get(&id).unwrap_or(ExportedCommit {
-            id,
-            status: ExportStatus::Pushed,
+    fn find_record(
+        &mut self,
+        from: ExportSource<'_>,
+        key: (Dot, Oid),
+    ) -> RecordResult<Option<commit::RecordCommit>> {
+        self.records.add_heads(from.heads);
+        self.records.find(from.src.objs, key, |it| {
+            Some((it.head.stamp.dot(), it.head.content?))
         })
+    }
+
+    fn exported(&self, id: Oid) -> ExportedCommit {
+        let status = ExportStatus::Pushed;
+        self.index.get(&id).unwrap_or(ExportedCommit { id, status })
     }
 
     /// Writes the exported form of one commit.
@@ -105,18 +115,12 @@ impl CommitExporter {
         input: &ExportInput,
     ) -> RecordResult<ExportedCommit> {
         let (id, commit) = (input.id, &input.commit);
+        let unchanged = |status| Ok(ExportedCommit { id, status });
         if !is_folder_commit(commit) {
-            return Ok(ExportedCommit {
-                id,
-                status: ExportStatus::Pushed,
-            });
+            return unchanged(ExportStatus::Pushed);
         }
         // A pusher's state borrows the dot of another commit. The pusher knows it as its parent.
-        let is_recorded = |dot| {
-            from.heads
-                .iter()
-                .any(|head| commit::has_seen(&head.seen, dot))
-        };
+        let is_recorded = |dot| from.heads.iter().any(|head| head.has_seen(dot));
         if let ([pushed], None) = (commit.parents.as_slice(), input.state)
             && dot_of(commit).is_some_and(is_recorded)
         {
@@ -125,21 +129,14 @@ impl CommitExporter {
                 ..self.exported(*pushed)
             });
         }
-        let follows = |status| {
-            input
-                .predecessors
-                .iter()
-                .any(|p| self.exported(*p).status == status)
-        };
+        let status_of = |id: &Oid| self.exported(*id).status;
+        let follows = |status| input.predecessors.iter().any(|p| status_of(p) == status);
         let was_withholding = follows(ExportStatus::Withholding);
         if commit.header(EXPORT_HEADER).is_none()
             && !was_withholding
             && !follows(ExportStatus::Current)
         {
-            return Ok(ExportedCommit {
-                id,
-                status: ExportStatus::Legacy,
-            });
+            return unchanged(ExportStatus::Legacy);
         }
         let is_refresh = commit.message.starts_with(REFRESH_MESSAGE.as_bytes());
         let (tree, findings) = self.export_tree(from, input, is_refresh)?;
@@ -147,14 +144,10 @@ impl CommitExporter {
             true => ExportStatus::Withholding,
             false => ExportStatus::Current,
         };
-        let mut parents: BTreeSet<Oid> = commit
-            .parents
-            .iter()
-            .map(|p| self.exported(*p).id)
-            .collect();
+        let mut parents = BTreeSet::from_iter(commit.parents.iter().map(|p| self.exported(*p).id));
         parents.extend(kept_commit(commit).filter(|id| self.index.get(id).is_some()));
         if tree == commit.tree && parents == commit.parents.iter().copied().collect() {
-            return Ok(ExportedCommit { id, status });
+            return unchanged(status);
         }
         let mut parents = Vec::from_iter(parents);
         if parents.len() > 1 {
@@ -193,14 +186,13 @@ impl CommitExporter {
         let mut parents = Vec::new();
         for id in self.comparable_commits(objects, &input.predecessors)? {
             let exported = self.exported(id);
+            let was_pushed = exported.status == ExportStatus::Pushed;
             parents.push(ParentTree {
                 content: Some(git_commit::read(objects, &id)?.tree),
                 exported: Some(git_commit::read(objects, &exported.id)?.tree),
                 is_pushed: match input.commit.parents.contains(&id) {
-                    true => is_forced || exported.status == ExportStatus::Pushed,
-                    false => {
-                        !input.predecessors.contains(&id) && exported.status == ExportStatus::Pushed
-                    }
+                    true => is_forced || was_pushed,
+                    false => !input.predecessors.contains(&id) && was_pushed,
                 },
             });
         }
@@ -218,11 +210,9 @@ impl CommitExporter {
             guards_misread_rules: (input.commit.header(EXPORT_HEADER))
                 .is_some_and(|it| it != FIRST_RULES),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
-            is_large: &|path| {
-                input
-                    .state
-                    .map(|state| is_large(from.src, &state, path))
-                    .transpose()
+            is_large: &|path| match &input.state {
+                Some(state) => is_large(from.src, state, path).map(Some),
+                None => Ok(None),
             },
         };
         export.run(input.commit.tree)
@@ -245,12 +235,8 @@ impl CommitExporter {
                 return Ok(others);
             }
             for id in legacy {
-                level.extend(
-                    git_commit::read(objects, &id)?
-                        .parents
-                        .into_iter()
-                        .filter(|p| visited.insert(*p)),
-                );
+                let parents = git_commit::read(objects, &id)?.parents;
+                level.extend(parents.into_iter().filter(|p| visited.insert(*p)));
             }
         }
     }
@@ -268,12 +254,8 @@ fn is_folder_commit(commit: &GitCommit) -> bool {
 /// Returns the ancestor that a refresh commit keeps in the exported history unchanged.
 fn kept_commit(commit: &GitCommit) -> Option<Oid> {
     let trailer = commit.message.strip_prefix(REFRESH_MESSAGE.as_bytes())?;
-    Oid::from_hex(
-        trailer
-            .strip_prefix(KEEPS_TRAILER.as_bytes())?
-            .trim_ascii_end(),
-    )
-    .ok()
+    let hex = trailer.strip_prefix(KEEPS_TRAILER.as_bytes())?;
+    Oid::from_hex(hex.trim_ascii_end()).ok()
 }
 
 /// Writes a commit with another tree and other parents, unless clients would see no change.
@@ -294,16 +276,11 @@ fn rewrite(
         parents,
         ..original.clone()
     };
-    commit
-        .extra
-        .retain(|(name, _)| name != EXPORT_HEADER.as_bytes());
-    commit
-        .extra
-        .push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
+    let headers = &mut commit.extra;
+    headers.retain(|(name, _)| name != EXPORT_HEADER.as_bytes());
+    headers.push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
     if findings.hidden_changed && !commit.message.starts_with(REFRESH_MESSAGE.as_bytes()) {
-        commit
-            .extra
-            .retain(|(name, _)| name != IDS_HEADER.as_bytes());
+        headers.retain(|(name, _)| name != IDS_HEADER.as_bytes());
         commit.message = b"Update files\n".to_vec();
     }
     commit.put(objects)

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::HistoryExport;
-use super::index::ExportStatus;
+use super::index::{ExportStatus, ExportedCommit};
 use super::listing::{self, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
@@ -139,9 +139,7 @@ impl HistoryExport {
         let mut commits = Vec::new();
         for id in ids {
             let exported = match self.export_of(view, id)? {
-                Some((exported, status)) if status != ExportStatus::Legacy => {
-                    Some(tree_of(exported)?)
-                }
+                Some(it) if it.status != ExportStatus::Legacy => Some(tree_of(it.id)?),
                 _ => None,
             };
             let (content, rules) = (tree_of(id)?, DirectoryRules::default());
@@ -159,7 +157,7 @@ impl HistoryExport {
     pub(in crate::volume) fn is_withholding(&self) -> VolumeResult<bool> {
         let view = self.store.view();
         for id in view.contents() {
-            if let Some((_, ExportStatus::Withholding)) = self.export_of(&view, id)? {
+            if self.export_of(&view, id)?.map(|it| it.status) == Some(ExportStatus::Withholding) {
                 return Ok(true);
             }
         }
@@ -167,11 +165,10 @@ impl HistoryExport {
     }
 
     /// Returns `None` for a commit that waits for disk space and exists in memory only.
-    fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
+    fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<ExportedCommit>> {
         if !self.repo.has(&id)? {
             return Ok(None);
         }
-        let exported = self.with_exporter(|it| self.export_history(it, &view.heads, id))?;
-        Ok(Some((exported.id, exported.status)))
+        self.with_exporter(|it| self.export_history(it, &view.heads, id).map(Some))
     }
 }

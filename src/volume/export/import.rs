@@ -144,14 +144,10 @@ impl ImportFrame {
     fn submodule_copy(&self, name: &[u8], exported: Option<ListedObject>) -> Option<Vec<u8>> {
         let link =
             exported.filter(|link| link.is_submodule() && self.content.get(name) != Some(link))?;
-        let mut copies = self
-            .content
-            .iter()
-            .filter(|(_, entry)| **entry == link)
-            .map(|(copy, _)| copy);
-        copies
-            .find(|copy| listing::original_name(copy).as_deref() == Some(name))
-            .cloned()
+        let is_copy = |copy: &[u8]| listing::original_name(copy).as_deref() == Some(name);
+        let mut entries = self.content.iter();
+        let (copy, _) = entries.find(|(copy, entry)| **entry == link && is_copy(copy))?;
+        Some(copy.clone())
     }
 
     fn import_file(
@@ -181,10 +177,8 @@ impl ImportFrame {
         }
         let bytes =
             conversion.to_folder(&bytes, &listing::read_file(objects, normalized.as_ref())?);
-        Ok(ListedObject {
-            id: objects.put(ObjectKind::Blob, bytes)?,
-            ..pushed
-        })
+        let id = objects.put(ObjectKind::Blob, bytes)?;
+        Ok(ListedObject { id, ..pushed })
     }
 }
 

@@ -81,11 +81,10 @@ impl ExportIndex {
     /// Takes over the exported form that the note of a cut gives for a commit.
     pub(super) fn seed(&mut self, seed: &ExportSeed, objects: &dyn ObjectStore) {
         let id = seed.exported;
-        if let (None, Some(status), Ok(true)) = (
-            self.get(&seed.content),
-            decode_status(seed.status),
-            objects.has(&id),
-        ) {
+        if self.get(&seed.content).is_none()
+            && let Some(status) = decode_status(seed.status)
+            && objects.has(&id).unwrap_or(false)
+        {
             self.insert(seed.content, ExportedCommit { id, status });
         }
     }
@@ -129,10 +128,8 @@ fn open(
 ) -> Option<RecordFile<41>> {
     let file = RecordFile::open(path.clone(), MAGIC, |record: &IndexRecord| {
         let (content, rest) = record.split_first_chunk::<20>()?;
-        let (id, status) = (
-            Oid::from(*rest.first_chunk::<20>()?),
-            decode_status(rest[20])?,
-        );
+        let id = Oid::from(*rest.first_chunk::<20>()?);
+        let status = decode_status(rest[20])?;
         load(Oid::from(*content), ExportedCommit { id, status })
     });
     // A file from a release with other rules starts over.

@@ -6,8 +6,7 @@ use gix::bstr::ByteSlice;
 
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::{GITLINK, TREE, TreeEntry};
+use crate::model::record::git_tree::{self, GITLINK, TREE, TreeEntry};
 use crate::model::record::{RecordResult, conflict};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
@@ -56,10 +55,7 @@ pub(super) fn write(objects: &dyn ObjectStore, entries: TreeListing) -> RecordRe
 }
 
 pub(super) fn subtree(entries: &TreeListing, name: &[u8]) -> Option<Oid> {
-    entries
-        .get(name)
-        .filter(|entry| entry.is_tree())
-        .map(|entry| entry.id)
+    entries.get(name).filter(|it| it.is_tree()).map(|it| it.id)
 }
 
 /// Reads a regular file; any other entry reads as empty.
@@ -80,10 +76,8 @@ pub(super) fn original_name(name: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the new name of an ignored entry whose name a push takes.
 pub(super) fn displaced_name(name: &[u8], id: Oid) -> Vec<u8> {
-    let digits = format!(
-        "{DISPLACED_DIGITS}{}",
-        id.to_hex_with_len(conflict::HEX_DIGITS)
-    );
+    let hex = id.to_hex_with_len(conflict::HEX_DIGITS);
+    let digits = format!("{DISPLACED_DIGITS}{hex}");
     match EntryName::new(name.to_vec()) {
         Ok(name) => conflict::name(&name, &digits).as_bytes().to_vec(),
         Err(_) => format!("ignored.conflict-{digits}").into_bytes(),

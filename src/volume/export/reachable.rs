@@ -7,12 +7,11 @@ use std::collections::{HashSet, VecDeque};
 
 use super::read_pointer;
 use crate::base::id::Oid;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::GITLINK;
+use crate::model::record::git_tree::{self, GITLINK};
 use crate::model::record::{RecordResult, git_commit};
 use crate::storage::chunk::Sha256;
 use crate::storage::git::closure;
-use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
+use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk is incomplete and must be discarded.
@@ -72,13 +71,8 @@ impl ReachableObjects {
     }
 
     pub(super) fn contains(&mut self, repo: &BareRepo, id: &Oid) -> RecordResult<bool> {
-        let may_be_in_tree = |kind| matches!(kind, ObjectKind::Tree | ObjectKind::Blob);
-        if !self.found.contains(id)
-            && repo.has(id)?
-            && repo
-                .find(id)?
-                .is_some_and(|object| may_be_in_tree(object.kind))
-        {
+        let may_be_in_tree = |it: GitObject| matches!(it.kind, ObjectKind::Tree | ObjectKind::Blob);
+        if !self.found.contains(id) && repo.has(id)? && repo.find(id)?.is_some_and(may_be_in_tree) {
             while !self.found.contains(id) && self.read_tree(repo)? {}
         }
         Ok(self.found.contains(id))
@@ -86,12 +80,8 @@ impl ReachableObjects {
 
     /// Whether a reachable pointer names this git-lfs file.
     pub(super) fn points_to(&mut self, repo: &BareRepo, file: &Sha256) -> RecordResult<bool> {
-        while !self.files.contains(file) {
-            if !self.read_blob_or_tree(repo)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        while !self.files.contains(file) && self.read_blob_or_tree(repo)? {}
+        Ok(self.files.contains(file))
     }
 
     /// Whether the walk has found an object so far. The answer is final for commits and tags.

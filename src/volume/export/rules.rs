@@ -13,16 +13,18 @@ use std::rc::Rc;
 use gix::attrs::search::{MetadataCollection, Outcome};
 use gix::attrs::{Search, StateRef};
 use gix::bstr::ByteSlice;
+use gix::glob::Pattern;
 use gix::glob::pattern::Case;
-use gix::glob::{Pattern, wildmatch};
 
-use super::listing::{ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name};
+use super::generated;
+use super::listing::{
+    self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name,
+};
 use super::text::{TextConversion, TextMode};
-use super::{generated, listing};
 use crate::base::text_file::UTF8_BOM;
 use crate::model::record::RecordResult;
 use crate::storage::git::objects::ObjectStore;
-use crate::volume::ignore::text::decode_rules;
+use crate::volume::ignore::text::{decode_rules, last_match};
 
 /// Paths with this attribute are exported even if `.gitignore` names them.
 const CLONE_IGNORED: &str = "clone-ignored";
@@ -159,11 +161,8 @@ impl DirectoryRules {
 
     /// Whether an entry is ignored. A conflict copy is as secret as its original.
     pub(super) fn ignores(&self, name: &[u8], is_directory: bool) -> bool {
-        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, false);
-        let named = self.inside_ignored
-            || is_displaced(name)
-            || matches(name)
-            || original_name(name).is_some_and(|name| matches(&name));
+        let named =
+            self.inside_ignored || is_displaced(name) || self.names(name, is_directory, false);
         named && !self.attributes(name).clone_ignored
     }
 
@@ -174,66 +173,50 @@ impl DirectoryRules {
         {
             return false;
         }
-        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, true);
-        let named = self.inside_withheld
-            || matches(name)
-            || original_name(name).is_some_and(|name| matches(&name));
+        let named = self.inside_withheld || self.names(name, is_directory, true);
         named && !self.attributes(name).clone_ignored
+    }
+
+    /// Whether the patterns match an entry, or the entry of which it is a conflict copy.
+    fn names(&self, name: &[u8], is_directory: bool, as_intended: bool) -> bool {
+        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, as_intended);
+        matches(name) || original_name(name).is_some_and(|name| matches(&name))
     }
 
     fn matches_ignore(&self, name: &[u8], is_directory: bool, as_intended: bool) -> bool {
         let path = self.path(name);
         // The last matching pattern of the deepest file decides.
         let verdict = self.chain.files.iter().rev().find_map(|files| {
-            let relative = path.strip_prefix(files.prefix.as_slice())?.as_bstr();
-            let basename = relative.rfind_byte(b'/').map(|slash| slash + 1);
+            let relative = path.strip_prefix(files.prefix.as_slice())?;
             let intended = files.intended.as_ref().filter(|_| as_intended);
-            let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
-            intended
-                .unwrap_or(&files.ignore)
-                .patterns()
-                .iter()
-                .rfind(|pattern| {
-                    pattern.matches_repo_relative_path(
-                        relative,
-                        basename,
-                        Some(is_directory),
-                        Case::Sensitive,
-                        mode,
-                    )
-                })
+            let patterns = intended.unwrap_or(&files.ignore).patterns();
+            last_match(patterns, relative, is_directory)
         });
         verdict.is_some_and(|pattern| !pattern.is_negative())
     }
 
     /// Looks up an entry's attributes, without the generated lines.
     pub(super) fn attributes(&self, name: &[u8]) -> ExportAttributes {
-        let matcher = self
-            .chain
+        let chain = &self.chain;
+        let matcher = chain
             .matcher
-            .get_or_init(|| attribute_matcher(&self.chain.files));
+            .get_or_init(|| attribute_matcher(&chain.files));
         let Some((search, outcome)) = matcher else {
             return ExportAttributes::default();
         };
         let mut outcome = outcome.borrow_mut();
         outcome.reset();
-        search.pattern_matching_relative_path(
-            self.path(name).as_bstr(),
-            Case::Sensitive,
-            Some(false),
-            &mut outcome,
-        );
+        let (path, case) = (self.path(name), Case::Sensitive);
+        search.pattern_matching_relative_path(path.as_bstr(), case, Some(false), &mut outcome);
         let mut states = outcome.iter_selected().map(|found| found.assignment.state);
         let [text, crlf, eol, encoding, filter, clone_ignored] =
             ATTRIBUTES.map(|_| states.next().unwrap_or(StateRef::Unspecified));
         let eol = value(eol);
         let implied = matches!(eol.as_deref(), Some("lf" | "crlf")).then_some(TextMode::Text);
+        let mode = text_mode(text).or_else(|| text_mode(crlf)).or(implied);
         ExportAttributes {
             conversion: TextConversion {
-                mode: text_mode(text)
-                    .or_else(|| text_mode(crlf))
-                    .or(implied)
-                    .unwrap_or_default(),
+                mode: mode.unwrap_or_default(),
                 checks_out_lf: eol.as_deref() == Some("lf"),
                 encoding: value(encoding),
             },
@@ -285,18 +268,11 @@ fn attribute_matcher(chain: &[Rc<RuleFiles>]) -> Option<(Search, RefCell<Outcome
     let mut search = Search::new_globals(no_files, &mut Vec::new(), &mut collection).ok()?;
     let root = Path::new("/");
     for files in chain {
-        let source = root.join(OsStr::from_bytes(
-            &[&files.prefix, ATTRIBUTES_FILE].concat(),
-        ));
+        let path = [&files.prefix, ATTRIBUTES_FILE].concat();
+        let (text, source) = (&files.attributes, root.join(OsStr::from_bytes(&path)));
         let allow_macros = files.prefix.is_empty();
         search
-            .add_patterns_buffer(
-                &files.attributes,
-                source,
-                Some(root),
-                &mut collection,
-                allow_macros,
-            )
+            .add_patterns_buffer(text, source, Some(root), &mut collection, allow_macros)
             .ok()?;
     }
     let mut outcome = Outcome::default();

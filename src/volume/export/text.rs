@@ -83,15 +83,18 @@ impl TextConversion {
     }
 }
 
+/// UTF-16 or UTF-32, with code units of `width` bytes.
+#[derive(Clone, Copy)]
+struct WideCharset {
+    width: usize,
+    big_endian: bool,
+    has_bom: bool,
+}
+
 /// A value of `working-tree-encoding`.
 #[derive(Clone, Copy)]
 enum TextCharset {
-    /// UTF-16 or UTF-32, with code units of `width` bytes.
-    Wide {
-        width: usize,
-        big_endian: bool,
-        has_bom: bool,
-    },
+    Wide(WideCharset),
     /// The web's tables read this name as Windows-1252, but git's iconv does not.
     Latin1,
     Table(&'static Encoding),
@@ -102,11 +105,11 @@ impl TextCharset {
         let name = label.to_ascii_uppercase().replace(['-', '_'], "");
         for (family, width) in [("UTF16", 2), ("UTF32", 4)] {
             if let Some(variant) = name.strip_prefix(family) {
-                return Some(Self::Wide {
+                return Some(Self::Wide(WideCharset {
                     width,
                     big_endian: variant.starts_with("BE"),
                     has_bom: variant.is_empty() || variant.ends_with("BOM"),
-                });
+                }));
             }
         }
         let label = match name.as_str() {
@@ -124,18 +127,12 @@ impl TextCharset {
         match self {
             // Earlier releases put pushed blobs into the folder as UTF-8. A line break in a wide
             // encoding contains a NUL.
-            Self::Wide { .. }
-                if bytes.contains(&b'\n') && !bytes.contains(&0) && bytes.is_utf8() =>
-            {
+            Self::Wide(_) if bytes.contains(&b'\n') && !bytes.contains(&0) && bytes.is_utf8() => {
                 None
             }
-            Self::Wide {
-                width,
-                big_endian,
-                has_bom: false,
-            } => decode_wide(bytes, width, big_endian),
-            Self::Wide { width, .. } => {
-                let text = decode_wide(bytes, width, bytes.first() != Some(&0xff))?;
+            Self::Wide(wide) if !wide.has_bom => decode_wide(bytes, wide.width, wide.big_endian),
+            Self::Wide(wide) => {
+                let text = decode_wide(bytes, wide.width, bytes.first() != Some(&0xff))?;
                 text.strip_prefix('\u{feff}').map(str::to_owned)
             }
             _ if !bytes.is_ascii() && bytes.is_utf8() => None,
@@ -148,27 +145,15 @@ impl TextCharset {
 
     fn encode(self, text: &str) -> Option<Vec<u8>> {
         match self {
-            Self::Wide {
-                width,
-                big_endian,
-                has_bom,
-            } => {
-                let bom = if has_bom && !text.is_empty() {
-                    "\u{feff}"
-                } else {
-                    ""
-                };
-                let text = [bom, text].concat();
-                let mut bytes: Vec<u8> = match width {
+            Self::Wide(wide) => {
+                let bom = (wide.has_bom && !text.is_empty()).then_some('\u{feff}');
+                let text = String::from_iter(bom) + text;
+                let mut bytes: Vec<u8> = match wide.width {
                     2 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                    _ => text
-                        .chars()
-                        .map(u32::from)
-                        .flat_map(u32::to_le_bytes)
-                        .collect(),
+                    _ => Vec::from_iter(text.chars().map(u32::from).flat_map(u32::to_le_bytes)),
                 };
-                if big_endian {
-                    bytes.chunks_mut(width).for_each(<[u8]>::reverse);
+                if wide.big_endian {
+                    bytes.chunks_mut(wide.width).for_each(<[u8]>::reverse);
                 }
                 Some(bytes)
             }

@@ -61,11 +61,7 @@ impl ParentDirectory {
     fn exports_file(&self, name: &[u8]) -> bool {
         let only_generated =
             name == ATTRIBUTES_FILE && self.attributes_text.is_empty() && !self.lines.is_empty();
-        !only_generated
-            && self
-                .exported
-                .get(name)
-                .is_some_and(|entry| !entry.is_tree())
+        !only_generated && self.exported.get(name).is_some_and(|it| !it.is_tree())
     }
 
     fn has(&self, name: &[u8], entry: ListedObject) -> bool {
@@ -226,16 +222,13 @@ impl TreeExport<'_> {
         let unchanged = |p: &ParentDirectory| p.content.get(name) == Some(&entry);
         // A push can move a large file away from its generated line.
         let is_new_push = |p: &ParentDirectory| self.applies_push && p.is_pushed;
-        let parent = frame
-            .parents
-            .iter()
-            .find(|p| unchanged(p) && !is_new_push(p) && p.rules.is_same(&frame.rules))?;
-        let mut voters = frame
-            .parents
-            .iter()
-            .filter(|p| !std::ptr::eq(*p, parent) && (unchanged(p) || is_new_push(p)));
-        voters
-            .all(|p| p.exported.get(name) == parent.exported.get(name))
+        let parents = || frame.parents.iter();
+        let parent =
+            parents().find(|p| unchanged(p) && !is_new_push(p) && p.rules.is_same(&frame.rules))?;
+        let voters = parents().filter(|p| unchanged(p) || is_new_push(p));
+        let mut results = voters.map(|p| p.exported.get(name));
+        results
+            .all(|it| it == parent.exported.get(name))
             .then_some(parent)
     }
 
@@ -287,18 +280,15 @@ impl TreeExport<'_> {
         name: &[u8],
         entry: ListedObject,
     ) -> RecordResult<bool> {
+        let parents = || frame.parents.iter();
         let tracks = |p: &ParentDirectory| p.exports_file(name) && p.rules.ignores(name, false);
         if !self.applies_push {
-            return Ok(frame.parents.iter().any(tracks));
+            return Ok(parents().any(tracks));
         }
-        let Some(pushed) = frame
-            .parents
-            .iter()
-            .find(|p| p.is_pushed && p.exports_file(name))
-        else {
+        let Some(pushed) = parents().find(|p| p.is_pushed && p.exports_file(name)) else {
             return Ok(false);
         };
-        let folder = || frame.parents.iter().filter(|p| !p.is_pushed);
+        let folder = || parents().filter(|p| !p.is_pushed);
         if folder().any(|p| p.exports_file(name)) {
             return Ok(tracks(pushed));
         }

@@ -6,13 +6,11 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 
-use super::HistoryExport;
 use super::reachable::ReachableObjects;
-use super::{listing, read_pointer};
+use super::{HistoryExport, listing, read_pointer};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
-use crate::model::record;
-use crate::model::record::git_commit;
+use crate::model::record::{self, git_commit};
 use crate::storage::chunk::Sha256;
 use crate::storage::git::closure::peeled_commit;
 use crate::storage::git::objects::ObjectStore;

@@ -8,6 +8,8 @@ use std::borrow::Cow;
 
 use gix::bstr::ByteSlice;
 use gix::filter::plumbing::encoding::WINDOWS_1252;
+use gix::glob::pattern::Case;
+use gix::glob::{Pattern, wildmatch};
 
 use super::FILE_BYTES_MAX;
 use crate::base::text_file::{self, UTF8_BOM};
@@ -69,6 +71,19 @@ pub(in crate::volume) fn decode_rules(bytes: &[u8]) -> Result<Cow<'_, [u8]>, Unr
     Ok(match is_changed {
         true => Cow::Owned(text),
         false => Cow::Borrowed(bytes),
+    })
+}
+
+/// Returns the last pattern of one rule file that matches `path`, relative to the file's directory.
+pub(in crate::volume) fn last_match<'a>(
+    patterns: &'a [Pattern],
+    path: &[u8],
+    is_dir: bool,
+) -> Option<&'a Pattern> {
+    let basename = path.rfind_byte(b'/').map(|slash| slash + 1);
+    let (case, mode) = (Case::Sensitive, wildmatch::Mode::NO_MATCH_SLASH_LITERAL);
+    patterns.iter().rfind(|it| {
+        it.matches_repo_relative_path(path.as_bstr(), basename, Some(is_dir), case, mode)
     })
 }
 

@@ -24,11 +24,7 @@ impl LocalTree {
         let file = self.descriptor(&mut table, ino, write)?;
         let inode = table.inode_mut(ino)?;
         inode.opens += 1;
-        *(if write {
-            &mut inode.writer
-        } else {
-            &mut inode.reader
-        }) = Some(file.clone());
+        *inode.descriptor_mut(write) = Some(file.clone());
         Ok(file)
     }
 
@@ -46,25 +42,17 @@ impl LocalTree {
         ino: InodeNumber,
         write: bool,
     ) -> VolumeResult<Arc<File>> {
-        let inode = table.inode_mut(ino)?;
-        if let Some(file) = if write { &inode.writer } else { &inode.reader } {
+        if let Some(file) = table.inode_mut(ino)?.descriptor_mut(write) {
             return Ok(file.clone());
         }
-        let access = if write {
-            OFlags::WRONLY
-        } else {
-            OFlags::RDONLY
-        };
-        let flags = access | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        // Without `WRONLY`, the access mode is `RDONLY`.
+        let mut flags = OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        flags.set(OFlags::WRONLY, write);
         let opened = rustix::fs::open(self.inode_path(table, ino)?, flags, Mode::empty());
         let file = Arc::new(File::from(opened.map_err(local_error)?));
         let inode = table.inode_mut(ino)?;
         if inode.opens > 0 {
-            *(if write {
-                &mut inode.writer
-            } else {
-                &mut inode.reader
-            }) = Some(file.clone());
+            *inode.descriptor_mut(write) = Some(file.clone());
         }
         Ok(file)
     }

@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use super::LocalTree;
-use super::{UNLINKED_DIR, local_error};
+use super::{LocalTree, UNLINKED_DIR, local_error};
 use crate::base::durable;
 use crate::volume::VolumeResult;
 use crate::volume::error::VolumeError;

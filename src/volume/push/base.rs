@@ -13,8 +13,7 @@ use crate::base::stamp::Dot;
 use crate::model::merge::unrecorded::UnrecordedCommits;
 use crate::model::merge::view::dot_of;
 use crate::model::record::commit::has_seen;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
+use crate::model::record::git_commit::{self, GitCommit};
 use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE};
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
 use crate::volume::view::{HeadInfo, View};
@@ -57,7 +56,7 @@ impl ReceiverSession<'_> {
         forced |= !rewritten.is_empty();
         history.known.extend(rewritten);
 
-        let scratch = Arc::new(MemoryStore::over(view.stage.clone()));
+        let scratch = Arc::new(view.new_stage());
         let mut parts = self.recorded_parts(view, &history.known)?;
         for tip in tips.iter().filter(|tip| !marked.contains(tip)) {
             parts.extend(self.replay_unmarked_push(view, &scratch, *tip, &marked)?);
@@ -116,27 +115,18 @@ impl ReceiverSession<'_> {
     fn recorded_parts(&self, view: &View, known: &[Oid]) -> VolumeResult<Vec<BasePart>> {
         let (index, src) = (&self.state.records, self.store.source(view));
         let refs = &self.store.ref_table(view)?.stored;
-        let mut parts = Vec::new();
+        let (states, mut parts) = (refs.values(PUSHED_STATE), Vec::new());
         for push in refs.values(PUSHED) {
             let dot = push.stamp.dot();
-            let alone = refs
-                .values(PUSHED_STATE)
-                .iter()
-                .find(|v| v.stamp == push.stamp);
+            let alone = states.iter().find(|v| v.stamp == push.stamp);
             if let Some(id) = alone.map(|v| &v.to).or_else(|| index.by_dot.get(&dot)) {
                 parts.push((dot, derive::read_head(src, *id)?));
             }
         }
-        let recorded: Vec<Oid> = known
-            .iter()
-            .copied()
-            .filter(|id| index.by_content.contains_key(id))
-            .collect();
+        let mut recorded = known.to_vec();
+        recorded.retain(|id| index.by_content.contains_key(id));
         let latest = self.store.graph(src.objs).independent(&recorded)?;
-        for id in latest
-            .iter()
-            .filter_map(|content| index.by_content.get(content))
-        {
+        for id in latest.iter().filter_map(|it| index.by_content.get(it)) {
             let head = derive::read_head(src, *id)?;
             parts.push((head.stamp.dot(), head));
         }
@@ -152,20 +142,14 @@ impl ReceiverSession<'_> {
         let is_covered = |(dot, head): &BasePart| {
             parts
                 .iter()
-                .any(|(_, other)| other.id != head.id && has_seen(&other.seen, *dot))
+                .any(|(_, other)| other.id != head.id && other.has_seen(*dot))
         };
-        let heads = parts
-            .iter()
-            .filter(|part| !is_covered(part))
-            .map(|(_, head)| head.clone());
+        let independent = parts.iter().filter(|part| !is_covered(part));
+        let heads = derive::frontier_of(independent.map(|(_, head)| head.clone()).collect());
         // A pushed version outlives a removal in the folder. Its location then comes from the real
         // commit of the push, which is no ancestor of the pusher's state.
-        let base = derive::derive_view_within(
-            scratch.clone(),
-            &self.store.cache,
-            derive::frontier_of(heads.collect()),
-            &view.heads,
-        )?;
+        let base =
+            derive::derive_view_within(scratch.clone(), &self.store.cache, heads, &view.heads)?;
         base.stage.absorb(scratch);
         Ok(base)
     }
@@ -182,10 +166,8 @@ impl ReceiverSession<'_> {
         if index.by_content.contains_key(&tip) {
             return Ok(None);
         }
-        let (graph, src) = (
-            self.store.graph(&**scratch),
-            self.store.source_of(&**scratch),
-        );
+        let src = self.store.source_of(&**scratch);
+        let graph = self.store.graph(src.objs);
         for merge in graph.range(view.commit.as_slice(), &[tip])?.iter().rev() {
             if graph.node(*merge)?.parents.contains(&tip)
                 && let Some(dot) = dot_of(&git_commit::read(src.objs, merge)?)
@@ -219,16 +201,14 @@ fn find_rewritten(
     unknown: &[Oid],
     forced: bool,
 ) -> VolumeResult<Vec<Oid>> {
-    let mut dots: HashSet<Dot> = new
-        .iter()
-        .filter_map(|(_, commit)| dot_of(commit))
-        .collect();
-    let rebased = new
-        .iter()
-        .filter(|(_, commit)| forced && dot_of(commit).is_none());
-    let mut texts: HashSet<_> = rebased
-        .map(|(_, c)| (c.author.clone(), c.message.clone()))
-        .collect();
+    let (mut dots, mut texts) = (HashSet::new(), HashSet::new());
+    for (_, commit) in new {
+        if let Some(dot) = dot_of(commit) {
+            dots.insert(dot);
+        } else if forced {
+            texts.insert((commit.author.clone(), commit.message.clone()));
+        }
+    }
     let mut found = Vec::new();
     for id in unknown.iter().rev() {
         if dots.is_empty() && texts.is_empty() {

@@ -99,17 +99,12 @@ impl ReceiverSession<'_> {
             }
         }
         // The clone's new position is the latest commit of the default branch that it receives.
-        let shown = self
-            .store
-            .repo
-            .get_ref(&self.store.ref_table(&view)?.default);
+        let shown = self.store.shown_commit(&view)?;
         let mut shared = shown;
         if let Some(oldest_missing) = graph.range(shown.as_slice(), &commits)?.last() {
             let parents = graph.node(*oldest_missing)?.parents;
-            let wanted = graph
-                .range(shown.as_slice(), &tips)?
-                .into_iter()
-                .find(|id| fetch.wants.contains(id));
+            let since_push = graph.range(shown.as_slice(), &tips)?;
+            let wanted = since_push.into_iter().find(|id| fetch.wants.contains(id));
             shared = wanted.or_else(|| parents.first().copied());
         }
         let clients = &mut self.state.clients;

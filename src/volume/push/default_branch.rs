@@ -9,7 +9,6 @@ use crate::base::ref_name::{self, BRANCHES};
 use crate::model::merge::ref_table::RefTable;
 use crate::model::merge::unrecorded::UnrecordedCommits;
 use crate::model::record::ref_markers::{DEFAULT, MAIN, put_note};
-use crate::storage::git::objects::MemoryStore;
 use crate::volume::view::View;
 use crate::volume::{RefVerdict, VolumeResult};
 
@@ -48,16 +47,13 @@ impl ReceiverSession<'_> {
             return Ok(verdict);
         }
         // Branches that live in the replaced marker become refs of their own.
-        let in_marker = table
-            .visible
-            .iter()
-            .filter(|(_, entry)| entry.stored_as == DEFAULT);
-        let mut updates: BTreeMap<_, _> = in_marker
-            .map(|(name, entry)| (name.clone(), Some(entry.to)))
-            .collect();
+        let mut updates = BTreeMap::new();
+        for (name, entry) in table.visible.iter().filter(|it| it.1.stored_as == DEFAULT) {
+            updates.insert(name.clone(), Some(entry.to));
+        }
         updates.insert(table.default.clone(), previous);
         updates.insert(name.to_owned(), None);
-        let stage = MemoryStore::over(view.stage.clone());
+        let stage = view.new_stage();
         let mut changes = table.plan_updates(self.store.graph(&stage), updates)?;
         let note = put_note(&stage, name, target)?;
         changes.push(table.stored.replace_all(DEFAULT, Some(note)));

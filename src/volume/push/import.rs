@@ -7,15 +7,13 @@ use crate::model::merge::git_import;
 use crate::model::merge::retarget::retarget;
 use crate::model::merge::unrecorded::UnrecordedCommits;
 use crate::model::record::change::RecordChange;
-use crate::model::record::commit as record_commit;
 use crate::model::record::commit::UnrecordedCommit;
-use crate::model::record::git_commit;
 use crate::model::record::model::FileKind;
-use crate::model::record::ref_markers::note_replaced;
-use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
+use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
+use crate::model::record::{commit as record_commit, git_commit};
 use crate::storage::git::objects::MemoryStore;
 use crate::volume::VolumeResult;
-use crate::volume::chain::{self, CommitRequest, PreparedCommit};
+use crate::volume::chain::PreparedCommit;
 use crate::volume::view::View;
 
 /// The message of a content commit that joins a push with the folder's commits.
@@ -33,25 +31,20 @@ pub(super) struct BranchUpdate {
     pub(super) forced: bool,
 }
 
-/// The results of an import besides the new state.
-pub(super) struct ImportOutcome {
-    /// Changes of the marker refs.
-    pub(super) markers: Vec<RecordChange>,
-    /// The written files, which may be git-lfs pointers.
-    pub(super) files: Vec<(FileId, Dot, Oid)>,
-}
-
 impl ReceiverSession<'_> {
     /// Applies the update to `next`, which starts as a commit without changes on `view`.
+    /// Adds the changes of the marker refs to `markers`. Returns the written files, which may be
+    /// git-lfs pointers.
     pub(super) fn import(
         &self,
         update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
         next: &mut PreparedCommit,
-    ) -> VolumeResult<ImportOutcome> {
+        markers: &mut Vec<RecordChange>,
+    ) -> VolumeResult<Vec<(FileId, Dot, Oid)>> {
         let changes = self.file_changes(update, view, stage)?;
-        self.store.apply(view, stage, &changes, next)?;
+        next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
         if !update.forced {
@@ -62,33 +55,22 @@ impl ReceiverSession<'_> {
 
         let mut pusher_state = None;
         if next.content != Some(update.commit) {
-            let request = CommitRequest {
-                stamp: next.stamp,
-                births: next.births,
-                changes: &changes,
-                message: "",
-            };
-            next.keep_commit = chain::create_keep_commit(view, stage, next.content, &request)?;
+            next.keep_blobs(view, stage, &changes)?;
             if update.base.state != view.state {
                 let real = (next.stamp, next.content);
                 pusher_state = Some(self.store_pusher_state(update, view, stage, &changes, real)?);
             }
         }
         let refs = &self.store.ref_table(view)?.stored;
-        let mut markers = vec![
-            refs.replace_all(PUSHED, Some(update.commit)),
-            refs.replace_all(PUSHED_STATE, pusher_state),
-        ];
+        markers.push(refs.replace_all(PUSHED, Some(update.commit)));
+        markers.push(refs.replace_all(PUSHED_STATE, pusher_state));
         if update.forced {
             let note = note_replaced(self.store.graph(stage), refs, view.commit, update.commit)?;
             markers.push(refs.replace_all(REPLACED, Some(note)));
         }
         let written = changes.iter().filter(|c| c.kind() == Some(FileKind::File));
         let files = written.filter_map(|c| Some((c.id()?, next.stamp.dot(), c.blob()?)));
-        Ok(ImportOutcome {
-            markers,
-            files: files.collect(),
-        })
+        Ok(files.collect())
     }
 
     /// Returns what the pusher changed, as changes that apply to both the base and `view`.
@@ -135,7 +117,7 @@ impl ReceiverSession<'_> {
         (stamp, content): (Stamp, Option<Oid>),
     ) -> VolumeResult<Oid> {
         let mut alone = PreparedCommit::checkpoint(&update.base, stamp, 0);
-        self.store.apply(view, stage, changes, &mut alone)?;
+        alone.apply(&self.store.commit_context(), view, stage, changes)?;
         self.store
             .merge_content(stage, &mut alone, vec![update.commit], MERGE_MESSAGE)?;
         // Under the real dot, the state would claim to have seen the folder writes before the
@@ -161,11 +143,10 @@ impl ReceiverSession<'_> {
             unrecorded: carried,
             frontier: 0,
         };
-        let frontier = update.base.head_ids();
         let new = record_commit::NewRecordCommit {
             head,
             state: alone.state,
-            frontier,
+            frontier: update.base.head_ids(),
             tips: Vec::new(),
         };
         Ok(record_commit::encode(stage, new)?)

@@ -14,7 +14,6 @@ use crate::base::id::Oid;
 use crate::model::record::commit_graph::CommitGraph;
 use crate::model::record::ref_markers::REPLACED;
 use crate::model::record::refs::VolumeRefs;
-use crate::storage::git::objects::MemoryStore;
 use crate::volume::VolumeResult;
 use crate::volume::view::View;
 
@@ -114,7 +113,7 @@ impl ReceiverSession<'_> {
             return Ok(());
         }
 
-        let stage = MemoryStore::over(view.stage.clone());
+        let stage = view.new_stage();
         let mut next = self.writer.next_commit(&view);
         let parents = graph.independent(&kept)?;
         self.store

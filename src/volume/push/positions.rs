@@ -35,10 +35,7 @@ impl ClientPositions {
     pub(super) fn load(store: &VolumeStore) -> Self {
         let text = std::fs::read_to_string(store.dir.join(FILE_NAME)).unwrap_or_default();
         Self::parse(&text, &*store.repo).unwrap_or_else(|| {
-            let table = store.ref_table(&store.view());
-            let was_served = table
-                .ok()
-                .and_then(|table| store.repo.get_ref(&table.default));
+            let was_served = store.shown_commit(&store.view()).ok().flatten();
             Self {
                 served: was_served.into_iter().collect(),
                 uncounted: was_served.is_some(),
@@ -48,16 +45,9 @@ impl ClientPositions {
     }
 
     fn parse(text: &str, objs: &dyn ObjectStore) -> Option<Self> {
-        let id = |hex: &str| {
-            Oid::from_hex(hex.as_bytes())
-                .ok()
-                .filter(|id| objs.has(id).unwrap_or(false))
-        };
-        let ids = |line: &str| {
-            line.split_whitespace()
-                .map(id)
-                .collect::<Option<Vec<Oid>>>()
-        };
+        let is_stored = |id: &Oid| objs.has(id).unwrap_or(false);
+        let id = |hex: &str| Oid::from_hex(hex.as_bytes()).ok().filter(is_stored);
+        let ids = |line: &str| line.split_whitespace().map(id).collect::<Option<_>>();
         let mut lines = text.lines();
         Some(Self {
             epoch: lines.next()?.to_owned(),
@@ -103,13 +93,10 @@ impl ClientPositions {
         tips: &[Oid],
     ) -> VolumeResult<()> {
         self.epoch = epoch;
-        self.uncounted = tips.len() == 1 && graph.range(tips, &self.served)?.is_empty();
+        let is_single = tips.len() == 1;
+        self.uncounted = is_single && graph.range(tips, &self.served)?.is_empty();
         self.shallow = false;
-        self.positions = if tips.len() == 1 {
-            tips.to_vec()
-        } else {
-            Vec::new()
-        };
+        self.positions = if is_single { tips.to_vec() } else { Vec::new() };
         self.remember_served(tips);
         Ok(())
     }
@@ -123,21 +110,14 @@ impl ClientPositions {
     ) -> VolumeResult<()> {
         self.uncounted |= self.positions.len() >= TRACKED_MAX;
         if !self.uncounted {
-            if let Some(at) = self
-                .positions
-                .iter()
-                .rposition(|id| fetch.haves.contains(id))
-            {
+            let was_reported = |id: &Oid| fetch.haves.contains(id);
+            if let Some(at) = self.positions.iter().rposition(was_reported) {
                 self.positions.remove(at);
             }
             let generation = graph.node(commit)?.generation;
-            let is_older = |id: &Oid| {
-                graph
-                    .node(*id)
-                    .is_ok_and(|node| node.generation <= generation)
-            };
-            self.positions
-                .insert(self.positions.partition_point(is_older), commit);
+            let is_older = |id: &Oid| graph.node(*id).is_ok_and(|it| it.generation <= generation);
+            let at = self.positions.partition_point(is_older);
+            self.positions.insert(at, commit);
         }
         let is_ahead = self.positions.first() != Some(&commit);
         self.shallow = is_ahead && (self.shallow || fetch.deepens);

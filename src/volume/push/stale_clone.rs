@@ -3,8 +3,7 @@
 //! The node has lost the state on which such a clone builds. It would take the old files in the
 //! clone for the pusher's changes, and bring back what was deleted since.
 
-use super::ReceiverSession;
-use super::RefVerdict;
+use super::{ReceiverSession, RefVerdict};
 use crate::base::calendar::format_utc;
 use crate::base::id::Oid;
 use crate::model::merge::view::dot_of;
@@ -18,12 +17,7 @@ impl ReceiverSession<'_> {
     /// Returns the marked pushes after the cut. Clones need not have the earlier ones.
     pub(super) fn pushes_since_cut(&self, view: &View) -> VolumeResult<Vec<Oid>> {
         let (removals, table) = (self.remover.removals()?, self.store.ref_table(view)?);
-        let is_old = |dot| {
-            removals
-                .points
-                .iter()
-                .any(|point| has_seen(&point.seen, dot))
-        };
+        let is_old = |dot| removals.points.iter().any(|it| has_seen(&it.seen, dot));
         let pushes = table.stored.values(PUSHED).iter();
         let recent = pushes.filter(|it| !is_old(it.stamp.dot()));
         Ok(recent.map(|value| value.to).collect())
@@ -58,12 +52,10 @@ impl ReceiverSession<'_> {
         branch.extend(view.contents());
         let lost_its_push =
             pushes.is_empty() && !self.store.ref_table(view)?.stored.values(PUSHED).is_empty();
+        let is_shallow = |id: &Oid| self.store.repo.is_shallow(id);
         if known.is_empty() && lost_its_push
             || !graph.range(&expired, &known)?.is_empty()
-            || graph
-                .range(&[new], &branch)?
-                .iter()
-                .any(|id| self.store.repo.is_shallow(id))
+            || graph.range(&[new], &branch)?.iter().any(is_shallow)
         {
             let from = format_utc(i64::try_from(from_ms / 1000).unwrap_or(i64::MAX));
             return Ok(Err(format!(

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use super::PushReceiver;
 use super::positions::ClientPositions;
-use crate::base::id::FileId;
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
 use crate::model::record::commit as record_commit;

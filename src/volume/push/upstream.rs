@@ -2,9 +2,8 @@
 
 use std::collections::HashSet;
 
-use super::PushReceiver;
-use super::ReceiverSession;
 use super::default_branch::is_undecided;
+use super::{PushReceiver, ReceiverSession};
 use crate::base::id::Oid;
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::VolumeResult;

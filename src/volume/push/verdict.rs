@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::ReceiverSession;
-use super::{RefVerdict, default_branch};
+use super::{ReceiverSession, RefVerdict, default_branch};
 use crate::base::id::Oid;
 use crate::base::name::SNAPSHOT_DIR_NAME;
 use crate::base::ref_name::{self, BRANCHES};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::fs::RenameFlags;
 
-use super::{JournalTail, PreviousRunState, RecoveredFile, ReplayInput};
+use super::{JournalTail, PreviousRunState, RecoveredFile, ReplayInput, patches_of};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
@@ -26,12 +26,8 @@ type NumberedJournalEntry = (u64, JournalEntry);
 
 /// Returns the files that the journal creates under a temporary name, and never moves or links.
 fn find_temporary_files(entries: &[NumberedJournalEntry]) -> BTreeMap<FileId, LocalName> {
-    let patches = entries.iter().flat_map(|(_, entry)| match entry {
-        JournalEntry::Op(patches) => patches.as_slice(),
-        _ => &[],
-    });
     let mut found = BTreeMap::new();
-    for patch in patches {
+    for patch in patches_of(entries) {
         match patch {
             JournalPatch::Meta(RecordChange::Create {
                 id,
@@ -162,7 +158,7 @@ pub(in crate::volume) fn keep_temporary_files_local(
              `cellfs ignore` lists their paths",
             kept.join(", ")
         );
-        volume.warnings.set("interrupted save", Some(text));
+        volume.warnings().set("interrupted save", Some(text));
     }
     Ok(())
 }

@@ -14,16 +14,14 @@ use crate::base::id::{BranchId, Oid};
 use crate::base::ref_name;
 use crate::model::record::RecordResult;
 use crate::model::record::change::RecordChange;
-use crate::model::record::commit;
-use crate::model::record::commit::{has_seen, keep_tree};
+use crate::model::record::commit::{self, has_seen, keep_tree};
 use crate::model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
-use crate::model::record::refs;
-use crate::model::record::refs::RefValue;
+use crate::model::record::refs::{self, RefValue};
 use crate::model::record::removal::findings::UnlistedVersion;
 use crate::model::record::removal::{
     CutPoint, HistoryCut, HistoryRemovals, PurgeOrder, put_note, stand_in,
 };
-use crate::storage::git::objects::{CutStore, MemoryStore, ObjectStore, RedactedStore};
+use crate::storage::git::objects::{CutStore, ObjectStore, RedactedStore};
 use crate::volume::view::{HeadInfo, View};
 use crate::volume::writer::CommitWriter;
 use crate::volume::{VolumeResult, derive};
@@ -150,12 +148,7 @@ impl HistoryRemover {
             self.add_former_heads(&base)?;
         }
         let find_late = |heads: &[HeadInfo]| heads_to_adopt(&*base.stage, heads, &removals);
-        let is_informed = |head: &HeadInfo| {
-            removals
-                .purges
-                .iter()
-                .all(|it| head.has_seen(it.0.stamp.dot()))
-        };
+        let is_informed = |head: &HeadInfo| head.unseen_purges(&removals).next().is_none();
         // Files that are still open count as commits without the purge.
         let brings_purge = !base.heads.iter().all(is_informed) && writer.has_uncommitted_writes();
         // A read-only member merges plainly. A writing member makes the commit.
@@ -212,7 +205,7 @@ impl HistoryRemover {
         removals: &HistoryRemovals,
         work: RemovalCommit,
     ) -> VolumeResult<()> {
-        let stage = MemoryStore::over(view.stage.clone());
+        let stage = view.new_stage();
         let table = self.store.ref_table(view)?;
         let mut next = writer.next_commit(view);
         let (mut markers, time_ms) = (Vec::new(), next.stamp.hlc.wall_ms());
@@ -272,8 +265,7 @@ impl HistoryRemover {
             self.store
                 .merge_content(&stage, &mut next, parents, message)?;
         }
-        self.store
-            .apply_to_state(view, &stage, &markers, &mut next)?;
+        next.apply_to_state(&self.store.commit_context(), view, &stage, &markers)?;
         writer.install(view, &stage, next)?;
         self.removals().map(drop)
     }

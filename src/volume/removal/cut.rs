@@ -62,14 +62,10 @@ pub struct HistoryUsage {
 pub(super) fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
     let ids = records.iter().map(|it| it.id);
     let positions: HashMap<Oid, usize> = ids.zip(0..).collect();
+    let position = |id: &Oid| positions.get(id).copied();
     let outline = |record: &RecordOutline| CommitOutline {
         stamp: record.stamp,
-        parents: Vec::from_iter(
-            record
-                .frontier
-                .iter()
-                .filter_map(|id| positions.get(id).copied()),
-        ),
+        parents: record.frontier.iter().filter_map(position).collect(),
     };
     records.iter().map(outline).collect()
 }
@@ -84,18 +80,17 @@ pub(super) fn ends_at_midnight(snapshot: &KeptSnapshot, midnight_ms: u64) -> boo
     snapshot.from_ms < midnight_ms && midnight_ms <= snapshot.until_ms
 }
 
-/// Returns the states that the policy keeps from before `until_ms`.
+/// Returns the last state before each of `midnights`, latest first.
 fn choose_snapshots(
     removals: &HistoryRemovals,
     (records, history): (&[RecordOutline], &[CommitOutline]),
     midnights: impl Iterator<Item = u64>,
-    until_ms: u64,
     time_of: impl Fn(Stamp) -> u64,
 ) -> Vec<KeptSnapshot> {
     let complete_from_ms = removals.points.iter().map(|it| time_of(it.stamp)).max();
     let dates = commit_dates(history, time_of);
     let (existing, mut kept) = (removals.snapshots(), BTreeSet::<KeptSnapshot>::new());
-    for time_ms in midnights.filter(|ms| *ms <= until_ms) {
+    for time_ms in midnights {
         let shows = |it: &KeptSnapshot| ends_at_midnight(it, time_ms);
         if kept.iter().any(shows) {
             continue;
@@ -171,17 +166,13 @@ impl HistoryRemover {
             let expired = ancestry(&history, &history[at].parents);
             expired_commits = expired.into_iter().filter(|it| *it).count() as u64;
         }
-        let midnights = midnights(&rule.policy, now_ms).into_iter();
+
         // Snapshots follow the dates that users see, not the arrivals.
         let time_of = |stamp| times.time_of(stamp).ms;
         let until_ms = points.iter().map(|it| time_of(it.stamp)).max().unwrap_or(0);
-        let snapshots = choose_snapshots(
-            &removals,
-            (&records, &history),
-            midnights,
-            until_ms,
-            time_of,
-        );
+        let midnights = midnights(&rule.policy, now_ms).into_iter();
+        let midnights = midnights.filter(|ms| *ms <= until_ms);
+        let snapshots = choose_snapshots(&removals, (&records, &history), midnights, time_of);
         let mut notes = removals.cuts.iter().filter(|it| !it.1.points.is_empty());
         let is_new = points != removals.points
             || !snapshots.iter().eq(removals.snapshots())

@@ -14,18 +14,16 @@ use crate::base::id::Oid;
 use crate::base::ref_name::{self, BRANCHES, TAGS};
 use crate::base::stamp::Stamp;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::commit;
-use crate::model::record::commit::RecordCommit;
+use crate::model::record::commit::{self, RecordCommit};
 use crate::model::record::commit_graph::GraphCache;
 use crate::model::record::model::{FileKind, Record};
-use crate::model::record::ref_markers::CUT;
-use crate::model::record::ref_markers::{DEFAULT, PUSHED, PUSHED_STATE};
-use crate::model::record::refs::VolumeRefs;
+use crate::model::record::ref_markers::{CUT, DEFAULT, PUSHED, PUSHED_STATE};
+use crate::model::record::refs::{self, VolumeRefs};
 use crate::model::record::removal::{
     AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryRemovals, stand_in,
 };
 use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, git_commit, refs, trie};
+use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
 use crate::storage::chunk::manifest;
 use crate::storage::git::closure::peeled_commit;
 use crate::storage::git::objects::{ObjectKind, ObjectStore, RemovedObjects};
@@ -104,13 +102,10 @@ pub(super) fn records_since(
     view: &View,
     points: &[CutPoint],
 ) -> RecordResult<(Vec<RecordOutline>, Vec<RecordOutline>)> {
-    let heads = view.heads.iter().map(|head| head.id);
-    let tips = heads
-        .chain(points.iter().map(|point| point.commit))
-        .collect();
-    walk_records(&*view.stage, tips, |stamp| {
-        stand_in(points, stamp.dot()).is_some()
-    })
+    let mut tips = view.head_ids();
+    tips.extend(points.iter().map(|point| point.commit));
+    let is_cut = |stamp: &Stamp| stand_in(points, stamp.dot()).is_some();
+    walk_records(&*view.stage, tips, is_cut)
 }
 
 /// A cut, with what its note must keep reachable.
@@ -131,10 +126,8 @@ impl KeptHistory {
         let cut = &self.cut;
         let snapshots = cut.snapshots.iter().flat_map(|it| &it.commits).copied();
         let exports = cut.exports.iter().map(|seed| seed.exported);
-        (cut.points.iter().map(|it| it.commit))
-            .chain(snapshots)
-            .chain(exports)
-            .collect()
+        let points = cut.points.iter().map(|it| it.commit);
+        points.chain(snapshots).chain(exports).collect()
     }
 
     /// Returns the objects that are removed once the note is committed.
@@ -231,19 +224,15 @@ impl HistoryRemover {
         let graph = cache.over(objs);
         let tips = Vec::from_iter(roots.recent.iter().copied());
         let recent: HashSet<Oid> = HashSet::from_iter(graph.range(&tips, &roots.expired)?);
-        let mut kept: HashSet<Oid> = (roots.single.iter().chain(&roots.recent).chain(&recent))
-            .copied()
-            .collect();
+        let mut kept = &roots.single | &roots.recent;
+        kept.extend(&recent);
 
         let old: HashSet<Oid> = old_parents.iter().map(|it| it.id).collect();
         // The export of these commits has no earlier commit to start from.
-        let oldest = records
-            .iter()
-            .filter(|it| it.lacks_parents || it.frontier.iter().any(|id| old.contains(id)));
-        let oldest: HashSet<Oid> = oldest
-            .chain(&snapshots)
-            .filter_map(|it| it.content)
-            .collect();
+        let is_oldest =
+            |it: &&RecordOutline| it.lacks_parents || it.frontier.iter().any(|id| old.contains(id));
+        let oldest = records.iter().filter(is_oldest).chain(&snapshots);
+        let oldest: HashSet<Oid> = oldest.filter_map(|it| it.content).collect();
         let contents = recent.iter().chain(&roots.recent).chain(&oldest);
         let contents = contents.copied().collect();
         cut.exports = self.find_export_seeds(view, contents, &oldest, &recent)?;
@@ -286,11 +275,9 @@ impl HistoryRemover {
     ) -> VolumeResult<KeptRoots> {
         let (mut roots, mut ref_blobs) = (KeptRoots::default(), BTreeMap::new());
         // Nodes merge with the content commit, and clones have its exported form.
-        let both_forms = |record: &RecordOutline| -> VolumeResult<Vec<Oid>> {
-            let exported = record
-                .content
-                .map(|id| self.export.commit_in(&view.heads, id));
-            Ok((record.content.into_iter().chain(exported.transpose()?)).collect())
+        let both_forms = |record: &RecordOutline| match record.content {
+            Some(id) => VolumeResult::Ok(vec![id, self.export.commit_in(&view.heads, id)?]),
+            None => Ok(Vec::new()),
         };
         for record in records {
             let is_point = cut.points.iter().any(|point| point.commit == record.id);
@@ -362,28 +349,23 @@ impl HistoryRemover {
         history: &mut KeptHistory,
     ) -> VolumeResult<()> {
         let objs = &*view.stage;
-        let mut live = LiveObjects::new(
-            self.repo.clone(),
-            Arc::new(history.removed_objects(removals)),
-        );
+        let removed = Arc::new(history.removed_objects(removals));
+        let mut live = LiveObjects::new(self.repo.clone(), removed);
         let heads = view.heads.iter().map(|head| head.id);
         live.add(objs, heads.chain(history.anchors()), PurgedBlobs::Skip)?;
-        Ok(visit_contents(
-            objs,
-            states.iter().copied(),
-            |(kind, blob)| {
-                // A note must not keep purged content alive, nor name a blob that is gone.
-                let is_purged = removals.objects.blobs.contains(&blob);
-                if live.contains(&blob) || is_purged || !objs.has(&blob)? {
-                    return Ok(());
-                }
-                if history.blobs.insert(blob) && kind == FileKind::Large {
-                    let head = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?);
-                    history.trees.extend(head.ok().map(|head| head.top));
-                }
-                Ok(())
-            },
-        )?)
+        visit_contents(objs, states.iter().copied(), |(kind, blob)| {
+            // A note must not keep purged content alive, nor name a blob that is gone.
+            let is_purged = removals.objects.blobs.contains(&blob);
+            if live.contains(&blob) || is_purged || !objs.has(&blob)? {
+                return Ok(());
+            }
+            if history.blobs.insert(blob) && kind == FileKind::Large {
+                let head = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?);
+                history.trees.extend(head.ok().map(|head| head.top));
+            }
+            Ok(())
+        })?;
+        Ok(())
     }
 }
 

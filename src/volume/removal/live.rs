@@ -7,10 +7,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::base::id::Oid;
-use crate::model::record::commit;
-use crate::model::record::commit::is_record_commit;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::GITLINK;
+use crate::model::record::commit::{self, is_record_commit};
+use crate::model::record::git_tree::{self, GITLINK};
 use crate::model::record::model::FileKind;
 use crate::model::record::{RecordResult, git_commit};
 use crate::storage::chunk::manifest;
@@ -42,6 +40,18 @@ pub(super) struct LiveObjects {
     list: ObjectList,
     /// Children with the parents that the walk did not follow.
     cut_edges: Vec<(Oid, Oid)>,
+}
+
+/// A purged file can have the same bytes as a node of the records, so their trees keep all blobs.
+fn policy_for_tree(
+    objs: &dyn ObjectStore,
+    (id, commit): (Oid, &git_commit::GitCommit),
+    otherwise: PurgedBlobs,
+) -> PurgedBlobs {
+    match is_record_commit(commit) && commit::decode(objs, &id).is_ok() {
+        true => PurgedBlobs::Keep,
+        false => otherwise,
+    }
 }
 
 impl LiveObjects {
@@ -115,10 +125,7 @@ impl LiveObjects {
         self.list.push(&id, b"");
         let repo = self.repo.clone();
         let commit = git_commit::read_exact(&*repo, &id)?;
-        let purged = match is_record_commit(&commit) && commit::decode(&*repo, &id).is_ok() {
-            true => PurgedBlobs::Keep,
-            false => PurgedBlobs::Skip,
-        };
+        let purged = policy_for_tree(&*repo, (id, &commit), PurgedBlobs::Skip);
         (self.cut_edges).extend(commit.parents.iter().map(|parent| (id, *parent)));
         self.add(&*repo, [commit.tree], purged)
     }
@@ -130,10 +137,8 @@ impl LiveObjects {
         roots: impl IntoIterator<Item = Oid>,
         purged: PurgedBlobs,
     ) -> RecordResult<()> {
-        let mut stack: Vec<_> = roots
-            .into_iter()
-            .map(|id| (id, Vec::new(), purged))
-            .collect();
+        let unnamed = |id, purged| (id, Vec::new(), purged);
+        let mut stack = Vec::from_iter(roots.into_iter().map(|id| unnamed(id, purged)));
         while let Some((id, name, purged)) = stack.pop() {
             let keeps = purged == PurgedBlobs::Keep && !self.removed.blobs.is_empty();
             if self.removed.blobs.contains(&id) && !(keeps && objs.has(&id)?) {
@@ -160,7 +165,7 @@ impl LiveObjects {
                 }
                 ObjectKind::Commit => {
                     let commit = git_commit::read_exact(objs, &id)?;
-                    let is_record = is_record_commit(&commit) && commit::decode(objs, &id).is_ok();
+                    let for_tree = policy_for_tree(objs, (id, &commit), purged);
                     for parent in commit.parents {
                         let is_cut = self.removed.edges.contains(&(id, parent));
                         match is_cut || objs.hides_parent(&id, &parent) {
@@ -168,16 +173,14 @@ impl LiveObjects {
                             false => children.push(parent),
                         }
                     }
-                    stack.extend(children.drain(..).map(|id| (id, Vec::new(), purged)));
-                    // A purged file can have the same bytes as a node of the records.
-                    let purged = if is_record { PurgedBlobs::Keep } else { purged };
-                    stack.push((commit.tree, Vec::new(), purged));
+                    stack.extend(children.drain(..).map(|id| unnamed(id, purged)));
+                    stack.push(unnamed(commit.tree, for_tree));
                 }
                 ObjectKind::Tag | ObjectKind::Blob => {
                     closure::children(&id, &object, &mut children)?;
                 }
             }
-            stack.extend(children.into_iter().map(|id| (id, Vec::new(), purged)));
+            stack.extend(children.into_iter().map(|id| unnamed(id, purged)));
         }
         Ok(())
     }

@@ -9,10 +9,8 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::HistoryRemover;
-use super::cut::midnights;
-use super::cut::{HistoryRule, ends_at_midnight, outline};
-use super::kept::visit_contents;
-use super::kept::{RecordOutline, walk_records};
+use super::cut::{HistoryRule, ends_at_midnight, midnights, outline};
+use super::kept::{RecordOutline, visit_contents, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::select::{FoundContents, add_blobs_at};
 use crate::base::id::Oid;
@@ -129,12 +127,8 @@ impl HistoryRemover {
         let records = ids.map(|id| commit::decode(objs, &id).map(RecordOutline::from));
         let mut records = records.collect::<RecordResult<Vec<_>>>()?;
         records.sort_by_key(|record| record.stamp);
-        commits.extend(
-            records
-                .iter()
-                .filter_map(|it| it.content)
-                .chain(records.iter().map(|it| it.id)),
-        );
+        commits.extend(records.iter().filter_map(|it| it.content));
+        commits.extend(records.iter().map(|it| it.id));
         Ok(LocalHistoryPlan {
             history: local,
             records,
@@ -163,10 +157,8 @@ impl HistoryRemover {
         };
         let (history, times) = (outline(records), self.store.commit_times());
         let dates = commit_dates(&history, |stamp| times.time_of(stamp).ms);
-        let (cut_ms, mut kept) = (
-            self.complete_from_ms(removals),
-            BTreeSet::<KeptSnapshot>::new(),
-        );
+        let cut_ms = self.complete_from_ms(removals);
+        let mut kept = BTreeSet::<KeptSnapshot>::new();
         for midnight_ms in midnights(policy, now_ms) {
             let ends_day = |it: &&KeptSnapshot| ends_at_midnight(it, midnight_ms);
             if Some(midnight_ms) > cut_ms

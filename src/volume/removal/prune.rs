@@ -10,11 +10,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::HistoryRemover;
 use super::kept::contents_of;
 use super::live::{LiveObjects, PurgedBlobs};
 use super::local_history::LocalHistoryPlan;
-use super::{PRUNED_FILE, write_ids};
+use super::{HistoryRemover, PRUNED_FILE, write_ids};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::local_history::LocalHistory;
@@ -25,8 +24,8 @@ use crate::storage::git::objects::ObjectStore;
 use crate::storage::git::prune::KeptPacks;
 use crate::storage::git::repo::PrunePermit;
 use crate::volume::VolumeResult;
-use crate::volume::error::VolumeError;
-use crate::volume::view::View;
+use crate::volume::error::{VolumeError, if_present};
+use crate::volume::view::{HeadInfo, View};
 
 /// New fetches and pushes wait this long for the running ones, before the prune steps back.
 const LEASE_WAIT: Duration = Duration::from_secs(1);
@@ -88,9 +87,8 @@ impl HistoryRemover {
         view: &View,
         removals: &HistoryRemovals,
     ) -> VolumeResult<bool> {
-        let is_applied = |dot| view.heads.iter().all(|head| head.has_seen(dot));
-        Ok(self.removals()?.notes().eq(removals.notes())
-            && (removals.purges.iter()).all(|it| is_applied(it.0.stamp.dot())))
+        let is_informed = |head: &HeadInfo| head.unseen_purges(removals).next().is_none();
+        Ok(self.removals()?.notes().eq(removals.notes()) && view.heads.iter().all(is_informed))
     }
 
     /// Marks the history of `view`, the manifests `large`, and the commits that `spared` keeps.
@@ -196,10 +194,8 @@ impl RunningPrune {
         let permit = (0..LEASE_ATTEMPTS).find_map(attempt);
         let permit = permit.ok_or(VolumeError::Busy("a fetch, push or upload is running"))?;
         // An interrupted fetch may have purged content, or rely on objects that are about to go.
-        match std::fs::remove_dir_all(repo.unfinished_dir()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
-            _ => Ok(permit),
-        }
+        if_present(std::fs::remove_dir_all(repo.unfinished_dir()))?;
+        Ok(permit)
     }
 
     /// Marks what is new in `view`, and what the inode table uses. Returns the commits that clients
@@ -218,20 +214,16 @@ impl RunningPrune {
         let purged = self.removals.objects.blobs.iter().copied();
         self.rewritten = purged.filter(|id| live.contains(id)).collect();
         for (content, is_needed) in used() {
-            let purged = if is_needed {
-                PurgedBlobs::Keep
-            } else {
-                PurgedBlobs::Skip
+            let purged = match is_needed {
+                true => PurgedBlobs::Keep,
+                false => PurgedBlobs::Skip,
             };
             live.add_content(&*view.stage, content, purged)?;
         }
         // A clone may have the merge of the heads, which no head reaches.
         let is_stored = |id: &Oid| remover.repo.has(id).unwrap_or(false);
-        if let Some(merge) = view
-            .commit
-            .filter(|_| view.heads.len() > 1)
-            .filter(is_stored)
-        {
+        let merge = view.commit.filter(|_| view.heads.len() > 1);
+        if let Some(merge) = merge.filter(is_stored) {
             tips.insert(0, remover.export.commit(merge)?);
             live.add(&*remover.repo, tips.first().copied(), PurgedBlobs::Keep)?;
         }

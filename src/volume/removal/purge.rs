@@ -12,12 +12,11 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use self::places::{PlacedBlob, added_by};
-use super::HistoryRemover;
 use super::adopt::RemovalCommit;
-use super::git_blob;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
-use super::select::{FoundContent, FoundContents, PurgeSearch, add_blobs_at, path_of};
+use super::select::{FoundContents, PurgeSearch, add_blobs_at, path_of};
+use super::{HistoryRemover, git_blob};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::sha256::Sha256Hasher;
@@ -25,16 +24,13 @@ use crate::base::stamp::Dot;
 use crate::model::merge::visible;
 use crate::model::record::change::RecordChange;
 use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_commit;
-use crate::model::record::git_commit::GitCommit;
-use crate::model::record::git_tree;
+use crate::model::record::git_commit::{self, GitCommit};
 use crate::model::record::model::{FileKind, Record};
-use crate::model::record::ref_markers::note_replaced;
-use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
+use crate::model::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED, note_replaced};
 use crate::model::record::removal::findings::UnlistedVersion;
 use crate::model::record::removal::{HistoryRemovals, PurgeOrder, PurgeScope};
 use crate::model::record::state::{RecordState, link_list, read_list};
-use crate::model::record::{RecordResult, RecordStore};
+use crate::model::record::{RecordResult, RecordStore, git_tree};
 use crate::storage::chunk::manifest::ManifestHead;
 use crate::storage::chunk::{Sha256, pointer};
 use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore, id_of};
@@ -221,7 +217,7 @@ impl HistoryRemover {
         let (view, removals) = (self.store.view(), self.removals()?);
         let mut plan = self.select_content(&view, &removals, selection)?;
         // The rewrite runs only to count its effects, and its objects are thrown away.
-        let scratch = MemoryStore::over(view.stage.clone());
+        let scratch = view.new_stage();
         let objs = removals.cut_store(&scratch);
         let purges = [ActivePurge::of(&plan.order)];
         let rewritten =
@@ -287,11 +283,7 @@ impl HistoryRemover {
                 (path, *before_ms)
             }
             PurgeSelection::Version(path, time_ms, kind, blob) => {
-                let content = FoundContent {
-                    path: path.clone(),
-                    time_ms: *time_ms,
-                };
-                found.add(git_blob(objs, *kind, *blob)?, content);
+                found.add(git_blob(objs, *kind, *blob)?, path.clone(), *time_ms);
                 (path, None)
             }
         };
@@ -445,7 +437,7 @@ impl HistoryRemover {
                 changes.extend(drop_versions(src, &view.state, &record, &doomed)?);
             }
         }
-        self.store.apply(view, stage, &changes, next)
+        next.apply(&self.store.commit_context(), view, stage, &changes)
     }
 
     /// Rewrites the branches and tags, and the default branch as `lineage` has it.
@@ -502,13 +494,10 @@ impl HistoryRemover {
             // These markers make other nodes and clones treat the rewrite as a forced push.
             let pushed = join_tips(objs, graph.independent(&tips)?)?;
             let replaced = note_replaced(graph, &table.stored, view.commit, pushed)?;
-            let markers = [
-                (PUSHED, Some(pushed)),
-                (PUSHED_STATE, None),
-                (REPLACED, Some(replaced)),
-            ];
-            out.ref_changes
-                .extend(markers.map(|(name, to)| table.stored.replace_all(name, to)));
+            let mut mark = |name, to| out.ref_changes.push(table.stored.replace_all(name, to));
+            mark(PUSHED, Some(pushed));
+            mark(PUSHED_STATE, None);
+            mark(REPLACED, Some(replaced));
             out.ref_names.insert(0, table.default.clone());
             out.pushed = Some(pushed);
         }

@@ -6,11 +6,9 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::HistoryRemover;
-use super::adopt::add_note;
-use super::adopt::heads_to_adopt;
-use super::git_blob;
+use super::adopt::{add_note, heads_to_adopt};
 use super::purge::places::{compare_trees, is_within};
+use super::{HistoryRemover, git_blob};
 use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
@@ -63,13 +61,10 @@ impl HistoryRemover {
                 false => Arc::new(HistoryRemovals::read(objs, [head.state.refs])?),
             };
             // If each side lacks a note of the other, one of them has to go first.
-            if theirs
-                .notes()
-                .all(|note| view.contains(&[note.stamp.dot()]))
-            {
+            if theirs.notes().all(|it| view.contains(&[it.stamp.dot()])) {
                 // The head may have purged content in new commits. Its author gets the purge from
                 // this node, applies it, and offers the result.
-                if own.purges.iter().any(|it| !head.has_seen(it.0.stamp.dot())) {
+                if head.unseen_purges(&own).next().is_some() {
                     return Err(VolumeError::PredatesPurge);
                 }
                 if own.notes().any(|note| !head.has_seen(note.stamp.dot())) {
@@ -88,12 +83,9 @@ impl HistoryRemover {
             }
             if !theirs.purges.is_empty() {
                 // The sender assumes that this node has the content of purges that the head lacks.
-                let unseen = own
-                    .purges
-                    .iter()
-                    .filter(|it| !head.has_seen(it.0.stamp.dot()));
+
                 let mut purged = theirs.objects.blobs.clone();
-                purged.extend(unseen.flat_map(|it| &it.1.blobs));
+                purged.extend(head.unseen_purges(&own).flat_map(|it| &it.blobs));
                 self.check_new_versions(objs, &view, head, &purged)?;
             }
         }
@@ -151,9 +143,8 @@ impl HistoryRemover {
     pub fn find_purged_in(&self, quarantine: &Path) -> VolumeResult<Option<Oid>> {
         let removals = self.removals()?;
         let found = find_in_packs(&quarantine.join("pack"), &removals.objects.blobs)?;
-        Ok(found
-            .into_iter()
-            .find(|id| self.check_not_purged(FileKind::File, *id).is_err()))
+        let is_purged = |id: &Oid| self.check_not_purged(FileKind::File, *id).is_err();
+        Ok(found.into_iter().find(is_purged))
     }
 
     /// Returns a purged blob that the commits up to `tip` would bring back into a branch or tag.
@@ -261,16 +252,10 @@ impl HistoryRemover {
             return Ok(None);
         };
         let graph = self.store.graph(&*self.repo);
-        let commits = |ids: &[Oid]| -> Vec<Oid> {
-            ids.iter()
-                .copied()
-                .filter(|id| graph.is_commit(*id).unwrap_or(false))
-                .collect()
-        };
+        let is_commit = |id: &Oid| graph.is_commit(*id).unwrap_or(false);
+        let commits = |ids: &[Oid]| Vec::from_iter(ids.iter().copied().filter(is_commit));
         let sent = graph.range(&commits(wants), &commits(haves))?;
-        Ok(sent
-            .iter()
-            .any(|id| self.repo.is_shallow(id))
-            .then_some(from_ms))
+        let reaches_cut = sent.iter().any(|id| self.repo.is_shallow(id));
+        Ok(reaches_cut.then_some(from_ms))
     }
 }

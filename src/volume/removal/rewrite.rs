@@ -11,8 +11,7 @@ use super::purge::places::PlacedBlob;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::TreeEntry;
+use crate::model::record::git_tree::{self, TreeEntry};
 use crate::model::record::{RecordResult, git_commit};
 use crate::storage::git::closure;
 use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
@@ -60,6 +59,16 @@ impl<'a> HistoryFilter<'a> {
         self
     }
 
+    /// Returns the result for a child. A child without a result cannot change.
+    fn new_form(&self, id: Oid) -> Option<Oid> {
+        self.results.get(&id).copied().unwrap_or(Some(id))
+    }
+
+    fn put_unless_empty(&self, entries: Vec<TreeEntry>) -> RecordResult<Option<Oid>> {
+        let id = (!entries.is_empty()).then(|| git_tree::put(self.objs, entries));
+        id.transpose()
+    }
+
     /// Returns the new form of the tree at `dir`. `results` must have the tree.
     fn rewrite_dir(&mut self, dir: VolumePath, tree: Oid) -> RecordResult<Option<Oid>> {
         let (plain, key) = (self.results[&tree], (dir, tree));
@@ -74,11 +83,7 @@ impl<'a> HistoryFilter<'a> {
             let new = match EntryName::new(entry.name.clone()).map(|name| key.0.join(&name)) {
                 Ok(path) if entry.is_tree() => self.rewrite_dir(path, entry.id)?,
                 Ok(path) if self.spared.contains(&(path.clone(), entry.id)) => Some(entry.id),
-                _ => self
-                    .results
-                    .get(&entry.id)
-                    .copied()
-                    .unwrap_or(Some(entry.id)),
+                _ => self.new_form(entry.id),
             };
             left.extend(new.map(|id| TreeEntry {
                 id,
@@ -87,9 +92,7 @@ impl<'a> HistoryFilter<'a> {
         }
         let result = match left == entries {
             true => Some(tree),
-            false => (!left.is_empty())
-                .then(|| git_tree::put(self.objs, left))
-                .transpose()?,
+            false => self.put_unless_empty(left)?,
         };
         self.placed_results.insert(key, result);
         Ok(result)
@@ -113,14 +116,9 @@ impl<'a> HistoryFilter<'a> {
                 if object.kind == ObjectKind::Commit {
                     new[0] = self.rewrite_dir(VolumePath::default(), children[0])?;
                 }
-                let result = if children
-                    .iter()
-                    .zip(&new)
-                    .all(|(old, new)| Some(*old) == *new)
-                {
-                    Some(id)
-                } else {
-                    self.build(id, &object, &new)?
+                let result = match children.iter().zip(&new).all(|it| Some(*it.0) == *it.1) {
+                    true => Some(id),
+                    false => self.build(id, &object, &new)?,
                 };
                 self.results.insert(id, result);
             }
@@ -139,11 +137,8 @@ impl<'a> HistoryFilter<'a> {
             }
             ObjectKind::Tree => {
                 let entries = git_tree::read(self.objs, &id)?.into_iter();
-                children.extend(
-                    entries
-                        .filter(|it| it.is_tree() || self.blobs.contains(&it.id))
-                        .map(|it| it.id),
-                );
+                let may_change = |it: &TreeEntry| it.is_tree() || self.blobs.contains(&it.id);
+                children.extend(entries.filter(may_change).map(|it| it.id));
             }
             ObjectKind::Tag | ObjectKind::Blob => closure::children(&id, object, &mut children)?,
         }
@@ -157,7 +152,6 @@ impl<'a> HistoryFilter<'a> {
         object: &GitObject,
         children: &[Option<Oid>],
     ) -> RecordResult<Option<Oid>> {
-        let new = |id: &Oid| self.results.get(id).copied().unwrap_or(Some(*id));
         let data = match (object.kind, children) {
             (ObjectKind::Commit, [tree, parents @ ..]) => {
                 let tree = tree.map_or_else(|| git_tree::put(self.objs, Vec::new()), Ok)?;
@@ -169,11 +163,8 @@ impl<'a> HistoryFilter<'a> {
                     }
                 }
                 self.rewritten_commits += 1;
-                [
-                    lines.concat().into_bytes(),
-                    without_dropped_headers(&object.data),
-                ]
-                .concat()
+                let rest = without_dropped_headers(&object.data);
+                [lines.concat().into_bytes(), rest].concat()
             }
             (ObjectKind::Tag, [target]) => {
                 let Some(target) = target else {
@@ -186,17 +177,9 @@ impl<'a> HistoryFilter<'a> {
             }
             _ => {
                 let entries = git_tree::read(self.objs, &id)?.into_iter();
-                let left: Vec<_> = entries
-                    .filter_map(|it| {
-                        Some(TreeEntry {
-                            id: new(&it.id)?,
-                            ..it
-                        })
-                    })
-                    .collect();
-                return (!left.is_empty())
-                    .then(|| git_tree::put(self.objs, left))
-                    .transpose();
+                let left =
+                    entries.filter_map(|it| self.new_form(it.id).map(|id| TreeEntry { id, ..it }));
+                return self.put_unless_empty(left.collect());
             }
         };
         Ok(Some(self.objs.put(object.kind, data)?))

@@ -5,26 +5,26 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::HistoryRemover;
-use super::git_blob;
 use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
 use super::purge::{content_hash, pointer_id};
+use super::{HistoryRemover, git_blob};
 use crate::base::commit_time::CommitTimes;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
+use crate::base::stamp::Stamp;
 use crate::model::record::cache::TrieCache;
-use crate::model::record::commit::{has_seen, join_seen};
+use crate::model::record::commit::{self, has_seen, join_seen};
 use crate::model::record::commit_graph::GraphCache;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::GITLINK;
+use crate::model::record::git_tree::{self, GITLINK};
 use crate::model::record::model::{FileKind, Record};
 use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::state::RecordState;
-use crate::model::record::{RecordResult, RecordStore, commit, git_commit, trie};
+use crate::model::record::{RecordResult, RecordStore, git_commit, trie};
 use crate::storage::git::closure::peeled_commit;
 use crate::storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use crate::volume::VolumeResult;
+use crate::volume::paths::place_in_state;
 use crate::volume::view::{HeadInfo, View};
 
 /// One piece of content, where and when it was first seen.
@@ -39,9 +39,8 @@ pub(super) struct FoundContent {
 pub(super) struct FoundContents(pub(super) BTreeMap<Oid, FoundContent>);
 
 impl FoundContents {
-    pub(super) fn add(&mut self, id: Oid, found: FoundContent) {
-        let time_ms = found.time_ms;
-        let known = self.0.entry(id).or_insert(found);
+    pub(super) fn add(&mut self, id: Oid, path: VolumePath, time_ms: u64) {
+        let known = self.0.entry(id).or_insert(FoundContent { path, time_ms });
         // git has only whole seconds, which must not make a version older than its record says.
         if time_ms / 1000 < known.time_ms / 1000 {
             known.time_ms = time_ms;
@@ -57,10 +56,10 @@ pub(super) fn path_of(
 ) -> RecordResult<VolumePath> {
     let (mut names, mut visited) = (Vec::new(), HashSet::new());
     while visited.insert(dir)
-        && let Some(place) = state.record(src, dir)?.and_then(|it| it.name_entry())
+        && let Some((parent, name)) = place_in_state(src, state, dir)?
     {
-        names.push(place.name);
-        dir = place.parent;
+        names.push(name);
+        dir = parent;
     }
     names.reverse();
     Ok(VolumePath::from_names(&names))
@@ -85,18 +84,16 @@ impl RecordSearch<'_> {
         let (src, mut places) = (self.src, Vec::new());
         src.visit_changed([before, state.ids], |id, old, record| {
             let Some(record) = record else { return Ok(()) };
+            let is_new = |stamp: &Stamp| !has_seen(&self.known, stamp.dot());
             let latest = record
                 .all_versions()
                 .map(|it| it.stamp)
-                .filter(|it| !has_seen(&self.known, it.dot()))
+                .filter(is_new)
                 .max();
             for (kind, blob) in contents_of(record) {
-                let own = record
-                    .all_versions()
-                    .find(|it| it.blob == blob)
-                    .map(|it| it.stamp);
+                let own = record.all_versions().find(|it| it.blob == blob);
                 // Merged text has no stamp of its own, and counts as old as its latest input.
-                if let Some(stamp) = own.or(latest).filter(|it| !has_seen(&self.known, it.dot())) {
+                if let Some(stamp) = own.map(|it| it.stamp).or(latest).filter(is_new) {
                     let version = (self.times.time_of(stamp).ms, kind, blob);
                     self.elsewhere.entry(id).or_default().push(version);
                 }
@@ -140,11 +137,8 @@ impl RecordSearch<'_> {
     fn select(&mut self, file: FileId, path: &VolumePath) -> RecordResult<()> {
         self.files.insert(file);
         for (time_ms, kind, blob) in self.elsewhere.remove(&file).unwrap_or_default() {
-            let found = FoundContent {
-                path: path.clone(),
-                time_ms,
-            };
-            self.found.add(git_blob(self.src.objs, kind, blob)?, found);
+            let id = git_blob(self.src.objs, kind, blob)?;
+            self.found.add(id, path.clone(), time_ms);
         }
         Ok(())
     }
@@ -163,7 +157,7 @@ pub(super) fn add_blobs_at(
     let mut stack = Vec::from_iter(top.map(|(mode, id)| (mode, id, target.clone())));
     while let Some((mode, id, path)) = stack.pop() {
         if mode != git_tree::TREE && mode != GITLINK {
-            found.add(id, FoundContent { path, time_ms });
+            found.add(id, path, time_ms);
         } else if mode != GITLINK && visited.insert(id) {
             for entry in git_tree::read(objs, &id)? {
                 let below = EntryName::new(entry.name).map(|name| path.join(&name));
@@ -236,16 +230,8 @@ impl<'a> PurgeSearch<'a> {
         Ok(found)
     }
 
-    /// Finds the files that have been at or below `target`.
-    pub(super) fn files_at(
-        &self,
-        removals: &HistoryRemovals,
-        target: &VolumePath,
-    ) -> VolumeResult<HashSet<FileId>> {
-        Ok(self.search_records(removals, target)?.1)
-    }
-
-    fn search_records(
+    /// Finds the content that records had at or below `target`, and the files that have been there.
+    pub(super) fn search_records(
         &self,
         removals: &HistoryRemovals,
         target: &VolumePath,
@@ -302,10 +288,8 @@ impl<'a> PurgeSearch<'a> {
                 let others = git_tree::read(objs, &exported)?.into_iter();
                 let others: HashMap<_, _> = others.map(|it| (it.name.clone(), it)).collect();
                 for entry in git_tree::read(objs, &content)? {
-                    match others
-                        .get(&entry.name)
-                        .filter(|it| it.id != entry.id && it.is_tree() == entry.is_tree())
-                    {
+                    let other = others.get(&entry.name).filter(|it| it.id != entry.id);
+                    match other.filter(|it| it.is_tree() == entry.is_tree()) {
                         Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
                         Some(other) if originals.contains(&entry.id) => {
                             _ = forms.insert(other.id, entry.id);

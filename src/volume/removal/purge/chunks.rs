@@ -12,9 +12,8 @@ use crate::model::record::removal::PurgeScope;
 use crate::storage::chunk::Sha256;
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::VolumeResult;
-use crate::volume::removal::HistoryRemover;
-use crate::volume::removal::git_blob;
 use crate::volume::removal::select::PurgeSearch;
+use crate::volume::removal::{HistoryRemover, git_blob};
 use crate::volume::versions::VersionIndex;
 
 impl HistoryRemover {
@@ -33,14 +32,15 @@ impl HistoryRemover {
             return Ok(Vec::new());
         }
         let search = PurgeSearch::new(self, &view, &[])?;
-        let files = search.files_at(&removals, &VolumePath::new(&scope.path)?)?;
+        let (_, files) = search.search_records(&removals, &VolumePath::new(&scope.path)?)?;
         let times = self.store.commit_times();
-        let is_selected = |stamp: &Stamp| {
-            removals.stand_in(stamp.dot()).is_some()
-                && scope
-                    .before_ms
-                    .is_none_or(|ms| times.time_of(*stamp).ms < ms)
+        let is_early = |stamp| {
+            scope
+                .before_ms
+                .is_none_or(|ms| times.time_of(stamp).ms < ms)
         };
+        let is_selected =
+            |stamp: &Stamp| removals.stand_in(stamp.dot()).is_some() && is_early(*stamp);
         let is_cut_off =
             |it: &VersionLifetime| !it.is_current && it.written.iter().all(is_selected);
         let selected = index.contents().iter().filter(|(_, history)| {

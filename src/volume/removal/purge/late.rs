@@ -17,10 +17,9 @@ use crate::model::record::removal::findings::{PurgeFindings, UnlistedFate, Unlis
 use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::VolumeResult;
-use crate::volume::removal::HistoryRemover;
-use crate::volume::removal::git_blob;
 use crate::volume::removal::kept::walk_records;
 use crate::volume::removal::select::{FoundContent, FoundContents, PurgeSearch};
+use crate::volume::removal::{HistoryRemover, git_blob};
 use crate::volume::view::{HeadInfo, View};
 
 /// The most paths that are named for content which stays anyway.
@@ -317,13 +316,9 @@ impl LateExamination<'_> {
 
     /// Returns whether a node that knew the purge has the content at the purged path.
     fn is_written_again(&self, places: &BlobPlaces) -> bool {
-        let is_inside = |file: &CurrentFile| self.paths_outside(file).is_empty();
+        let is_inside = |file: &CurrentFile| file.is_settled && self.paths_outside(file).is_empty();
         places.known.iter().any(|path| self.is_target(path))
-            || places.known.is_empty()
-                && places
-                    .current
-                    .iter()
-                    .any(|it| it.is_settled && is_inside(it))
+            || places.known.is_empty() && places.current.iter().any(is_inside)
     }
 
     /// Spares purged content at the paths that the purge did not list.

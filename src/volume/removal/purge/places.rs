@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::model::record::git_tree;
-use crate::model::record::git_tree::GITLINK;
+use crate::model::record::git_tree::{self, GITLINK};
 use crate::model::record::{RecordResult, conflict, git_commit};
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::VolumeResult;
@@ -130,10 +129,7 @@ impl HistoryRemover {
         let (objs, mut all) = (&*view.stage, Vec::new());
         for content in commits {
             let exported = self.export.known(content)?.map(|it| it.0);
-            for id in [content]
-                .into_iter()
-                .chain(exported.filter(|id| *id != content))
-            {
+            for id in std::iter::once(content).chain(exported.filter(|id| *id != content)) {
                 let commit = git_commit::read(objs, &id)?;
                 if commit.is_internal() {
                     continue;
