@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use self::content::{ContentFailure, ExportContentReader};
 use self::node_link::RunningNodeLink;
-use self::plan::{ExportItem, ExportPlanner, ItemContent, RescueNames};
+use self::plan::{ExportItem, ItemContent, RescueNames, plan_items};
 use self::target::{ExportTarget, is_out_of_space};
 use crate::base::config;
 use crate::base::descriptors;
@@ -94,6 +94,16 @@ pub struct ExportReport {
     pub notes: Vec<ExportRemark>,
 }
 
+impl ExportReport {
+    fn add_problem(&mut self, path: Option<&VolumePath>, reason: impl ToString) {
+        self.problems.push(ExportRemark::new(path, reason));
+    }
+
+    fn add_note(&mut self, reason: impl ToString) {
+        self.notes.push(ExportRemark::new(None, reason));
+    }
+}
+
 /// Exports a volume, and calls `show` after each step.
 ///
 /// # Errors
@@ -108,17 +118,16 @@ pub fn export(
     let mut report = ExportReport::default();
     let node = RunningNodeLink::connect(options.state, options.volume.clone());
     let node = node.unwrap_or_else(|why| {
-        let note = format!("reading without the node: {why}");
-        report.notes.push(ExportRemark::new(None, note));
+        report.add_note(format!("reading without the node: {why}"));
         None
     });
     let named = options.volume.as_ref();
-    let name = named.or_else(|| node.as_ref().map(RunningNodeLink::volume));
+    let name = named.or_else(|| node.as_ref().map(|node| &node.volume));
     let name = choose_volume(name, &volumes)?;
     if named.is_none() && volumes.len() > 1 {
         let others = volumes.iter().filter(|it| **it != name);
         let note = format!("other volumes need their own export: {}", join(others));
-        report.notes.push(ExportRemark::new(None, note));
+        report.add_note(note);
     }
     report.volume = name.to_string();
 
@@ -133,19 +142,17 @@ pub fn export(
     report.problems.extend(damage);
     if volume.torn_bytes > 0 && node.is_none() {
         let note = "the journal ends in an incomplete entry, as after a crash during a write";
-        report.notes.push(ExportRemark::new(None, note));
+        report.add_note(note);
     }
 
-    let (history, now) = (
-        VolumeHistory::new(volume.repo.clone()),
-        history_tip(&volume.view),
-    );
+    let history = VolumeHistory::new(volume.repo.clone());
+    let now = history_tip(&volume.view);
     let snapshot = match options.at {
         Some(revision) => history.snapshot_at(&now, revision)?,
         None => history.current_snapshot(&now),
     };
-    let planner = ExportPlanner::new(&volume, &volume_dir, snapshot.clone(), options.at.is_some());
-    let (items, names) = planner.plan(&mut report);
+    let is_past = options.at.is_some();
+    let (items, names) = plan_items(&volume, &volume_dir, &snapshot, is_past, &mut report);
     let cannot_write = |error| {
         CommandError::failed(format!("cannot write to {}: {error}", dir.display()))
             .hint("remove the incomplete export, and use a writable disk with enough space")
@@ -167,10 +174,8 @@ fn join<'a>(names: impl Iterator<Item = &'a VolumeName>) -> String {
 
 fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
     let entries = fs::read_dir(state.join("volumes")).map_err(|error| {
-        let what = format!(
-            "cannot read the volumes of state {}: {error}",
-            state.display()
-        );
+        let state = state.display();
+        let what = format!("cannot read the volumes of state {state}: {error}");
         CommandError::failed(what).hint(match error.kind() {
             io::ErrorKind::PermissionDenied => "run the command as the user who runs the node",
             _ => "name the node's state directory: --state DIR",
@@ -245,15 +250,15 @@ impl ExportRun<'_> {
         first_name: Option<&VolumePath>,
     ) -> Result<(), ContentFailure> {
         let path = &item.path;
-        if self.names.contains(path) {
-            self.target.ensure_directory(self.names.dir())?;
+        if path.starts_with(&self.names.dir) {
+            self.target.ensure_directory(&self.names.dir)?;
         }
         if let Some(first_name) = first_name {
             let Err(error) = self.target.link(first_name, path) else {
                 return Ok(());
             };
             let reason = format!("written as a copy, because a hard link failed: {error}");
-            (self.report.problems).push(ExportRemark::new(Some(path), reason));
+            self.report.add_problem(Some(path), reason);
         }
         match &item.content {
             ItemContent::Directory => return Ok(self.target.create_directory(path)?),
@@ -286,7 +291,7 @@ impl ExportRun<'_> {
         if matches!(failure, ContentFailure::Partial(_)) {
             let name = item.path.names().pop();
             let place = (self.names).allocate(name.as_ref().map_or(&[][..], |it| it.as_bytes()));
-            let kept = self.target.ensure_directory(self.names.dir());
+            let kept = self.target.ensure_directory(&self.names.dir);
             let kept = kept.and_then(|()| self.target.name_file(&place));
             problem.saved_as = kept.is_ok().then_some(place);
         }

@@ -144,10 +144,7 @@ impl ExportContentReader {
     /// Returns the target of a symbolic link.
     pub(super) fn read_link(&self, source: &ItemSource) -> Result<Vec<u8>, ContentFailure> {
         match source {
-            ItemSource::Blob(id) => Ok(self
-                .object(id, ObjectKind::Blob)
-                .map_err(unreadable)?
-                .to_vec()),
+            ItemSource::Blob(id) => Ok(self.blob(id)?.to_vec()),
             ItemSource::Path(path) => {
                 let target = fs::read_link(path).map_err(unreadable)?;
                 Ok(target.into_os_string().into_vec())
@@ -178,19 +175,18 @@ impl ExportContentReader {
         source: &ItemSource,
         to: &mut SparseFileWriter<'_>,
     ) -> Result<(), ContentFailure> {
-        let blob = |id| self.object(id, ObjectKind::Blob).map_err(unreadable);
         match source {
-            ItemSource::Blob(id) => Ok(to.write_all(&blob(id)?)?),
+            ItemSource::Blob(id) => Ok(to.write_all(&self.blob(id)?)?),
             ItemSource::Memory(bytes) => Ok(to.write_all(bytes)?),
             ItemSource::GitBlob(id) => {
-                let bytes = blob(id)?;
+                let bytes = self.blob(id)?;
                 match pointer::parse_pointer(&bytes) {
                     Some((sha256, _)) => self.copy_by_hash(sha256, to),
                     None => Ok(to.write_all(&bytes)?),
                 }
             }
             ItemSource::Large(id) => {
-                let head = manifest::parse_head(&blob(id)?).map_err(unreadable)?;
+                let head = manifest::parse_head(&self.blob(id)?).map_err(unreadable)?;
                 self.copy_chunks(&head, to)
             }
             ItemSource::OpenFile(file) => copy_plain(file, to),
@@ -201,6 +197,10 @@ impl ExportContentReader {
                 copy_plain(&file.into(), to)
             }
         }
+    }
+
+    fn blob(&self, id: &Oid) -> Result<Arc<Vec<u8>>, ContentFailure> {
+        self.object(id, ObjectKind::Blob).map_err(unreadable)
     }
 
     fn object(&self, id: &Oid, kind: ObjectKind) -> Result<Arc<Vec<u8>>, ObjectError> {
@@ -303,12 +303,8 @@ impl ExportContentReader {
             };
             manifest::read(head, &mut load).is_ok()
         };
-        for head in manifests
-            .get(&sha256)
-            .into_iter()
-            .flatten()
-            .filter(is_intact)
-        {
+        let candidates = manifests.get(&sha256).into_iter().flatten();
+        for head in candidates.filter(is_intact) {
             if is_right(self.copy_chunks(head, to), to)? {
                 return Ok(());
             }

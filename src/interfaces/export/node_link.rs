@@ -31,7 +31,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct RunningNodeLink {
     state: PathBuf,
-    volume: VolumeName,
+    pub(super) volume: VolumeName,
     has_failed_to_fetch: Cell<bool>,
     has_gone_silent: Cell<bool>,
 }
@@ -57,10 +57,6 @@ impl RunningNodeLink {
             has_failed_to_fetch: Cell::new(false),
             has_gone_silent: Cell::new(false),
         }))
-    }
-
-    pub(super) fn volume(&self) -> &VolumeName {
-        &self.volume
     }
 
     fn ask<T>(&self, ask: impl FnOnce(&mut ControlClient) -> CommandResult<T>) -> CommandResult<T> {
@@ -112,11 +108,8 @@ impl RunningNodeLink {
             if part.is_empty() {
                 break;
             }
-            bytes.extend(
-                BASE64
-                    .decode(part.as_bytes())
-                    .map_err(CommandError::failed)?,
-            );
+            let part = BASE64.decode(part.as_bytes());
+            bytes.extend(part.map_err(CommandError::failed)?);
         }
         match ChunkId::of(&bytes) == place.chunk.id {
             true => Ok(bytes),

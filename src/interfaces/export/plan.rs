@@ -82,17 +82,22 @@ pub(super) enum ItemIdentity {
 /// Names the entries of the directory for content that has no place in the tree.
 #[derive(Debug)]
 pub(super) struct RescueNames {
-    dir: VolumePath,
+    pub(super) dir: VolumePath,
     count: u64,
 }
 
 impl RescueNames {
-    pub(super) fn dir(&self) -> &VolumePath {
-        &self.dir
-    }
-
-    pub(super) fn contains(&self, path: &VolumePath) -> bool {
-        path.starts_with(&self.dir)
+    /// Returns a place for `name`, and adds a remark that gives the place.
+    fn displace(
+        &mut self,
+        name: &[u8],
+        mut remark: ExportRemark,
+        remarks: &mut Vec<ExportRemark>,
+    ) -> VolumePath {
+        let place = self.allocate(name);
+        remark.saved_as = Some(place.clone());
+        remarks.push(remark);
+        place
     }
 
     /// Returns an unused path that resembles `name`.
@@ -112,10 +117,11 @@ enum UnvisitedEntry {
 }
 
 /// Builds the list of items.
-pub(super) struct ExportPlanner<'a> {
+struct ExportPlanner<'a> {
     volume: &'a OfflineVolume,
     dir: &'a Path,
-    snapshot: VolumeSnapshot,
+    snapshot: &'a VolumeSnapshot,
+    report: &'a mut ExportReport,
     /// Whether the user named a revision. Such an export has no local paths.
     is_past: bool,
     /// Whether the snapshot has the state of the volume's view.
@@ -130,69 +136,53 @@ pub(super) struct ExportPlanner<'a> {
     items: Vec<ExportItem>,
 }
 
-/// Lists a directory of the state directory. A missing directory is empty.
-fn list_stored(dir: &Path, path: Option<&VolumePath>, report: &mut ExportReport) -> Vec<PathBuf> {
-    let mut paths = Vec::new();
-    let listed = fs::read_dir(dir).and_then(|mut entries| {
-        entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))
-    });
-    if let Some(error) = listed
-        .err()
-        .filter(|it| it.kind() != io::ErrorKind::NotFound)
-    {
-        let reason = format!("cannot list {}: {error}", dir.display());
-        report.problems.push(ExportRemark::new(path, reason));
-    }
-    paths.sort();
-    paths
-}
-
 fn name_of(stored: &Path) -> &[u8] {
     stored.file_name().unwrap_or_default().as_bytes()
 }
 
-impl<'a> ExportPlanner<'a> {
-    pub(super) fn new(
-        volume: &'a OfflineVolume,
-        dir: &'a Path,
-        snapshot: VolumeSnapshot,
-        is_past: bool,
-    ) -> Self {
-        let local_root = dir.join("local").join(FileId::ROOT.to_string());
-        let is_free = |path: &VolumePath| {
-            !matches!(snapshot.find(path), Ok(Some(_)))
-                && local_root
-                    .join(path.to_string())
-                    .symlink_metadata()
-                    .is_err()
-        };
-        let numbered = (2..u64::MAX).map(|number| format!("{RESCUE_DIR}-{number}"));
-        let candidates = [RESCUE_DIR.to_owned()].into_iter().chain(numbered);
-        let mut candidates = candidates.filter_map(|it| VolumePath::new(it.as_bytes()).ok());
-        let names = RescueNames {
-            dir: candidates
-                .find(is_free)
-                .expect("a directory lacks some name"),
-            count: 0,
-        };
-        Self {
-            default_owner: fs::metadata(dir).map_or((0, 0), |it| (it.uid(), it.gid())),
-            local_dirs: BTreeSet::new(),
-            unvisited: Vec::new(),
-            items: Vec::new(),
-            is_current: Arc::ptr_eq(snapshot.stage(), &volume.view.stage),
-            volume,
-            dir,
-            snapshot,
-            is_past,
-            names,
-        }
-    }
+/// Returns the items of a snapshot of the volume in `dir`, and adds what cannot be listed to the
+/// report. `is_past` means that the user has named a revision.
+pub(super) fn plan_items(
+    volume: &OfflineVolume,
+    dir: &Path,
+    snapshot: &VolumeSnapshot,
+    is_past: bool,
+    report: &mut ExportReport,
+) -> (Vec<ExportItem>, RescueNames) {
+    let local_root = dir.join("local").join(FileId::ROOT.to_string());
+    let is_free = |path: &VolumePath| {
+        let local = local_root.join(path.to_string());
+        !matches!(snapshot.find(path), Ok(Some(_))) && local.symlink_metadata().is_err()
+    };
+    let numbered = (2..u64::MAX).map(|number| format!("{RESCUE_DIR}-{number}"));
+    let candidates = [RESCUE_DIR.to_owned()].into_iter().chain(numbered);
+    let mut candidates = candidates.filter_map(|it| VolumePath::new(it.as_bytes()).ok());
+    let rescue_dir = candidates.find(is_free);
+    let names = RescueNames {
+        dir: rescue_dir.expect("a directory lacks some name"),
+        count: 0,
+    };
+    let mut planner = ExportPlanner {
+        default_owner: fs::metadata(dir).map_or((0, 0), |it| (it.uid(), it.gid())),
+        local_dirs: BTreeSet::new(),
+        unvisited: Vec::new(),
+        items: Vec::new(),
+        is_current: Arc::ptr_eq(snapshot.stage(), &volume.view.stage),
+        volume,
+        dir,
+        snapshot,
+        report,
+        is_past,
+        names,
+    };
+    planner.plan();
+    (planner.items, planner.names)
+}
 
-    /// Returns the items, and adds what cannot be listed to the report.
-    pub(super) fn plan(mut self, report: &mut ExportReport) -> (Vec<ExportItem>, RescueNames) {
+impl ExportPlanner<'_> {
+    fn plan(&mut self) {
         if !self.is_past {
-            let stored = list_stored(&self.dir.join("local"), None, report).into_iter();
+            let stored = self.list_stored(&self.dir.join("local"), None).into_iter();
             // Only the directories that are named after a file id have a dot.
             self.local_dirs = stored.filter(|it| name_of(it).contains(&b'.')).collect();
         }
@@ -201,19 +191,34 @@ impl<'a> ExportPlanner<'a> {
             Ok(entry) => self.attributes_of(&entry),
             Err(error) => {
                 let reason = format!("the attributes of the top directory are lost: {error}");
-                report.problems.push(ExportRemark::new(None, reason));
+                self.report.add_problem(None, reason);
                 ItemAttributes::default()
             }
         };
         attributes.mtime.take_if(|never_set| *never_set == 0);
         self.push(root.clone(), ItemContent::Directory, attributes, None);
-        self.queue_children(&root, &root, &self.snapshot.root(), report);
-        self.visit_queued(report);
+        self.queue_children(&root, &root, &self.snapshot.root());
+        self.visit_queued();
         if !self.is_past {
-            self.plan_unplaced(report);
-            self.visit_queued(report);
+            self.plan_unplaced();
+            self.visit_queued();
         }
-        (self.items, self.names)
+    }
+
+    /// Lists a directory of the state directory. A missing directory is empty.
+    fn list_stored(&mut self, dir: &Path, path: Option<&VolumePath>) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        let listed = fs::read_dir(dir).and_then(|mut entries| {
+            entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))
+        });
+        if let Err(error) = listed
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let reason = format!("cannot list {}: {error}", dir.display());
+            self.report.add_problem(path, reason);
+        }
+        paths.sort();
+        paths
     }
 
     fn push(
@@ -232,17 +237,15 @@ impl<'a> ExportPlanner<'a> {
         });
     }
 
-    fn visit_queued(&mut self, report: &mut ExportReport) {
+    fn visit_queued(&mut self) {
         while let Some((place, path, entry)) = self.unvisited.pop() {
             match entry {
-                UnvisitedEntry::Replicated(entry) => {
-                    self.visit_replicated(place, &path, &entry, report);
-                }
+                UnvisitedEntry::Replicated(entry) => self.visit_replicated(place, &path, &entry),
                 UnvisitedEntry::Local(stored) => match fs::symlink_metadata(&stored) {
-                    Ok(metadata) => self.visit_local(place, stored, &metadata, report),
+                    Ok(metadata) => self.visit_local(place, stored, &metadata),
                     // A program has removed the entry during the export.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error) => report.problems.push(ExportRemark::new(Some(&path), error)),
+                    Err(error) => self.report.add_problem(Some(&path), error),
                 },
             }
         }
@@ -258,37 +261,24 @@ impl<'a> ExportPlanner<'a> {
         }
     }
 
-    /// Returns a place in the rescue directory, and adds a remark that says so.
-    fn displace(
-        &mut self,
-        name: &[u8],
-        mut remark: ExportRemark,
-        remarks: &mut Vec<ExportRemark>,
-    ) -> VolumePath {
-        let place = self.names.allocate(name);
-        remark.saved_as = Some(place.clone());
-        remarks.push(remark);
-        place
-    }
-
     fn visit_replicated(
         &mut self,
         mut place: VolumePath,
         path: &VolumePath,
         entry: &SnapshotEntry,
-        report: &mut ExportReport,
     ) {
-        let (kind, blob) = (entry.kind, entry.blob);
+        let (name, kind, blob) = (entry.name.as_bytes(), entry.kind, entry.blob);
         if self.is_past && kind.has_bytes() && self.volume.is_purged(kind, blob) {
-            let problem = ExportRemark::new(Some(path), "this version was purged");
-            return report.problems.push(problem);
+            let reason = "this version was purged";
+            return self.report.add_problem(Some(path), reason);
         }
         if self.is_current
             && (entry.id).is_some_and(|it| self.volume.incomplete_files.contains(&it))
         {
             let reason = "the content that its last writes need is lost; --at exports old versions";
             let problem = ExportRemark::new(Some(path), reason);
-            place = self.displace(entry.name.as_bytes(), problem, &mut report.problems);
+            let problems = &mut self.report.problems;
+            place = self.names.displace(name, problem, problems);
         }
         let content = match kind {
             FileKind::Dir => ItemContent::Directory,
@@ -307,22 +297,16 @@ impl<'a> ExportPlanner<'a> {
             FileKind::Gitlink | FileKind::Link(_) => return,
         };
         if let Some(dir) = &entry.dir {
-            self.queue_children(&place, path, dir, report);
+            self.queue_children(&place, path, dir);
         }
         let identity = entry.id.map(|id| ItemIdentity::Replicated(id, kind, blob));
         self.push(place, content, self.attributes_of(entry), identity);
     }
 
-    fn visit_local(
-        &mut self,
-        place: VolumePath,
-        stored: PathBuf,
-        metadata: &Metadata,
-        report: &mut ExportReport,
-    ) {
+    fn visit_local(&mut self, place: VolumePath, stored: PathBuf, metadata: &Metadata) {
         let content = match FileType::from_raw_mode(metadata.mode()) {
             FileType::Directory => {
-                for child in list_stored(&stored, Some(&place), report).into_iter().rev() {
+                for child in self.list_stored(&stored, Some(&place)).into_iter().rev() {
                     if let Ok(name) = EntryName::new(name_of(&child)) {
                         let (path, entry) = (place.join(&name), UnvisitedEntry::Local(child));
                         self.unvisited.push((path.clone(), path, entry));
@@ -347,19 +331,13 @@ impl<'a> ExportPlanner<'a> {
     }
 
     /// Queues the entries of the directory at `path`, which the export has at `place`.
-    fn queue_children(
-        &mut self,
-        place: &VolumePath,
-        path: &VolumePath,
-        dir: &SnapshotDirId,
-        report: &mut ExportReport,
-    ) {
+    fn queue_children(&mut self, place: &VolumePath, path: &VolumePath, dir: &SnapshotDirId) {
         let mut children = Vec::new();
         if let SnapshotDirId::Ids(ids) = dir {
             let local = self.dir.join("local");
             for parent in ids.iter().map(|id| local.join(id.to_string())) {
                 if self.local_dirs.remove(&parent) {
-                    let stored = list_stored(&parent, Some(path), report).into_iter();
+                    let stored = self.list_stored(&parent, Some(path)).into_iter();
                     children.extend(stored.filter_map(|stored| {
                         let name = EntryName::new(name_of(&stored)).ok()?;
                         Some((name, UnvisitedEntry::Local(stored)))
@@ -369,8 +347,8 @@ impl<'a> ExportPlanner<'a> {
         }
         let replicated = self.snapshot.list(dir).unwrap_or_else(|error| {
             let reason = format!("entries of this directory may be missing: {error}");
-            report.problems.push(ExportRemark::new(Some(path), reason));
-            self.list_damaged(path, dir, report)
+            self.report.add_problem(Some(path), reason);
+            self.list_damaged(path, dir)
         });
         let replicated = replicated.into_iter().map(Box::new);
         children.extend(replicated.map(|it| (it.name.clone(), UnvisitedEntry::Replicated(it))));
@@ -381,7 +359,8 @@ impl<'a> ExportPlanner<'a> {
                 true => place.join(&name),
                 false => {
                     let note = ExportRemark::new(Some(&path), "a local entry hides this entry");
-                    self.displace(name.as_bytes(), note, &mut report.notes)
+                    let notes = &mut self.report.notes;
+                    self.names.displace(name.as_bytes(), note, notes)
                 }
             };
             queued.push((place, path, entry));
@@ -390,12 +369,7 @@ impl<'a> ExportPlanner<'a> {
     }
 
     /// Lists a directory name by name: from the records that are still readable, or else from git.
-    fn list_damaged(
-        &self,
-        path: &VolumePath,
-        dir: &SnapshotDirId,
-        report: &mut ExportReport,
-    ) -> Vec<SnapshotEntry> {
+    fn list_damaged(&mut self, path: &VolumePath, dir: &SnapshotDirId) -> Vec<SnapshotEntry> {
         let in_git = || {
             let mut tree = SnapshotDirId::Tree(self.root_tree()?);
             for name in path.names() {
@@ -412,8 +386,7 @@ impl<'a> ExportPlanner<'a> {
                 (Err(_), None) => "cannot read it: its record is damaged",
                 (_, Some(_)) => "its owner, time, hard links and attributes are lost",
             };
-            let problem = ExportRemark::new(Some(&path.join(&name)), reason);
-            report.problems.push(problem);
+            self.report.add_problem(Some(&path.join(&name)), reason);
             plain
         });
         entries.collect()
@@ -443,14 +416,15 @@ impl<'a> ExportPlanner<'a> {
     }
 
     /// Adds the content that belongs to no directory of the view.
-    fn plan_unplaced(&mut self, report: &mut ExportReport) {
+    fn plan_unplaced(&mut self) {
         let orphans = std::mem::take(&mut self.local_dirs).into_iter();
         let orphans = orphans.map(|dir| (dir, "a local entry of a directory that is gone"));
         let aside = (self.dir.join("aside"), "a file that the node has set aside");
         for (dir, reason) in orphans.chain([aside]) {
-            for stored in list_stored(&dir, None, report) {
+            for stored in self.list_stored(&dir, None) {
                 let note = ExportRemark::new(None, reason);
-                let place = self.displace(name_of(&stored), note, &mut report.notes);
+                let notes = &mut self.report.notes;
+                let place = self.names.displace(name_of(&stored), note, notes);
                 (self.unvisited).push((place.clone(), place, UnvisitedEntry::Local(stored)));
             }
         }
@@ -462,13 +436,10 @@ impl<'a> ExportPlanner<'a> {
                 _ => continue,
             };
             let problem = ExportRemark::new(None, "content that may be in no commit");
-            let place = self.displace(name, problem, &mut report.problems);
-            self.push(
-                place,
-                ItemContent::File(source),
-                ItemAttributes::default(),
-                None,
-            );
+            let problems = &mut self.report.problems;
+            let place = self.names.displace(name, problem, problems);
+            let content = ItemContent::File(source);
+            self.push(place, content, ItemAttributes::default(), None);
         }
     }
 }

@@ -33,10 +33,7 @@ const PRIVATE_FILE: Mode = Mode::RUSR.union(Mode::WUSR);
 /// Returns whether an error would repeat for every further entry.
 pub(super) fn is_out_of_space(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-    matches!(
-        error.kind(),
-        StorageFull | QuotaExceeded | ReadOnlyFilesystem
-    )
+    [StorageFull, QuotaExceeded, ReadOnlyFilesystem].contains(&error.kind())
 }
 
 /// Resolves the links in a path whose last components need not exist.
@@ -59,11 +56,8 @@ pub(super) fn check_destination(given: &Path, state: &Path) -> CommandResult<Pat
     let dir = (std::path::absolute(given).and_then(|dir| resolve(&dir))).map_err(unusable)?;
     // Inodes also reveal a second mount of the state directory.
     let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-    if dir
-        .ancestors()
-        .filter_map(inode)
-        .any(|it| Some(it) == inode(state))
-    {
+    let mut ancestors = dir.ancestors().filter_map(inode);
+    if ancestors.any(|it| Some(it) == inode(state)) {
         let what = format!("{shown} is inside the state directory");
         return Err(CommandError::usage(what).hint(hint));
     }
