@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cellfs::base::id::{NodeId, Oid, VolumeName};
 use cellfs::base::ref_update::FetchReport;
-use cellfs::fs::{CallerCredentials, VolumeFs};
+use cellfs::fs::{CallerCredentials, OpenAccess, SetAttr, VolumeFs};
 use cellfs::model::record::RecordStore;
 use cellfs::model::record::git_commit;
 use cellfs::model::record::git_commit::GitCommit;
@@ -206,7 +206,10 @@ impl LocalCell {
         };
         if let Some(text) = text {
             let ino = match find(dir, name) {
-                Some(ino) => fs.open(ino, true, true).map(|_| ino).expect("open"),
+                Some(ino) => {
+                    open_for_writing(&fs, ino, true);
+                    ino
+                }
                 None => {
                     fs.create(dir, name.as_bytes(), 0o644, ROOT_USER, true)
                         .expect("create")
@@ -402,5 +405,21 @@ impl Drop for LocalCell {
         for volume in &self.nodes {
             assert!(volume.stop().is_ok() || std::thread::panicking());
         }
+    }
+}
+
+/// Opens a file for writing, and truncates it in a second step as the kernel does.
+pub(crate) fn open_for_writing(fs: &VolumeFs, ino: InodeNumber, truncate: bool) {
+    let access = OpenAccess {
+        write: true,
+        ..OpenAccess::default()
+    };
+    fs.open_with_access(ino, access).expect("open");
+    if truncate {
+        let empty = SetAttr {
+            size: Some(0),
+            ..SetAttr::default()
+        };
+        fs.setattr(ino, empty).expect("truncate");
     }
 }

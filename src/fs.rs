@@ -5,16 +5,15 @@
 //! table, under the table lock and within the same function. The reply comes afterwards. Threads:
 //! any number of FUSE workers.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 
 use crate::base::clock;
 use crate::base::limit::SYMLINK_BYTES_MAX;
 use crate::base::name::{EntryName, InvalidName};
-use crate::model::merge::visible::EntryRole;
 use crate::model::record::change::MetadataUpdate as Field;
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{InodeAttr, InodeNumber, SubdirCount, VolumeInode};
+use crate::volume::inode::{InodeAttr, InodeNumber, ROOT_INO, SubdirCount, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 use crate::volume::{MountId, Volume};
 
@@ -35,6 +34,7 @@ mod local_names;
 mod local_save;
 mod names;
 mod open;
+mod patches;
 mod rename;
 mod router;
 mod save;
@@ -45,21 +45,22 @@ mod tests;
 mod watching;
 mod xattr;
 
-pub use allocate::AllocateMode;
-pub use dir::{FIRST_COOKIE, ReaddirEntry};
+pub use dir::ReaddirEntry;
 pub use errno::errno;
 pub use holes::SeekTarget;
 pub use names::RenameMode;
 pub use open::{OpenAccess, OpenMode};
 pub use snapshot_dir::history_tip;
-pub use sync_level::PendingSync;
 pub use xattr::SetXattrMode;
 
 /// Result of an operation.
 pub type FsResult<T> = Result<T, VolumeError>;
 
+/// A directory as the kernel knows it, and a name.
+type FolderName<'a> = (InodeNumber, &'a EntryName);
+
 /// Credentials of the calling process, which determine the owner and mode of new files.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct CallerCredentials {
     /// User id.
     pub uid: u32,
@@ -88,6 +89,51 @@ pub struct InodeStat {
     pub uid: u32,
     /// Group.
     pub gid: u32,
+}
+
+impl InodeStat {
+    /// Returns the attributes of an empty inode with one name. `owner` applies where `attr` has no
+    /// owner.
+    fn new(ino: InodeNumber, kind: FileKind, attr: InodeAttr, owner: CallerCredentials) -> Self {
+        Self {
+            ino,
+            kind,
+            attr,
+            size: 0,
+            blocks: 0,
+            nlink: 1,
+            uid: attr.uid.unwrap_or(owner.uid),
+            gid: attr.gid.unwrap_or(owner.gid),
+        }
+    }
+
+    /// Returns the attributes that stand for a name that does not exist: all are zero.
+    #[must_use]
+    pub fn absent() -> Self {
+        let (attr, owner) = (attr_at(0, (None, None), 0), CallerCredentials::default());
+        Self {
+            nlink: 0,
+            ..Self::new(0, FileKind::File, attr, owner)
+        }
+    }
+}
+
+/// Returns the invalidation of a name.
+fn stale_entry((dir, name): FolderName<'_>) -> CacheInvalidation {
+    let name = name.clone();
+    CacheInvalidation::Entry { dir, name }
+}
+
+/// Returns attributes whose three times are equal.
+fn attr_at(mode: u32, (uid, gid): (Option<u32>, Option<u32>), time: i64) -> InodeAttr {
+    InodeAttr {
+        mode,
+        uid,
+        gid,
+        mtime: time,
+        ctime: time,
+        atime: time,
+    }
 }
 
 /// The attributes to change in a `setattr` call.
@@ -126,9 +172,8 @@ impl VolumeFs {
         read_only: bool,
         owner: CallerCredentials,
     ) -> Self {
-        let snapshots = Arc::new(snapshot_dir::SnapshotDir::new(volume.clone(), owner));
         Self {
-            snapshot_dir: snapshots,
+            snapshot_dir: Arc::new(snapshot_dir::SnapshotDir::new(volume.clone(), owner)),
             volume,
             mount,
             read_only,
@@ -165,18 +210,12 @@ impl VolumeFs {
             },
             (false, _) => i.link_count.max(1),
         };
+        let holds = self.volume.size_holds();
         InodeStat {
-            ino: i.ino,
-            kind: i.kind,
-            attr: i.attr,
-            size: self
-                .volume
-                .size_holds()
-                .reported_size(self.mount, i.ino, i.data.len()),
+            size: holds.reported_size(self.mount, i.ino, i.data.len()),
             blocks: holes::blocks(&i.data),
             nlink,
-            uid: i.attr.uid.unwrap_or(self.owner.uid),
-            gid: i.attr.gid.unwrap_or(self.owner.gid),
+            ..InodeStat::new(i.ino, i.kind, i.attr, self.owner)
         }
     }
 
@@ -190,7 +229,7 @@ impl VolumeFs {
 
     /// Reloads the attributes from the root record if `ino` is the root.
     fn refresh_root(&self, table: &mut InodeTable, ino: InodeNumber) -> FsResult<()> {
-        if ino == crate::volume::inode::ROOT_INO {
+        if ino == ROOT_INO {
             table.load_root(self.volume.cx())?;
         }
         Ok(())
@@ -204,8 +243,7 @@ impl VolumeFs {
             return Ok(None);
         };
         table.detect_writes(ino);
-        let i = table.inode_mut(ino)?;
-        i.lookups += 1;
+        table.inode_mut(ino)?.lookups += 1;
         Ok(Some(self.stat_of(table.inode(ino)?)))
     }
 
@@ -226,46 +264,44 @@ impl VolumeFs {
         let (mut table, prepared) = match set.size {
             Some(len) if len > 0 => self.lock_for_write(ino, len)?,
             Some(_) => self.lock_for_truncate(ino)?,
-            None => (self.volume.lock(), data::PreparedWrite::default()),
+            None => (self.volume.lock(), data::PreparedOverlay::default()),
         };
         table.detect_writes(ino);
         if let Some(len) = set.size {
             self.resize(&mut table, ino, len, prepared)?;
         }
-        let mut fields = Vec::new();
-        if let Some(m) = set.mode {
-            fields.push(Field::SetMode(m & 0o7777));
-        }
+        let mode = set.mode.map(|mode| mode & 0o7777);
+        let mut fields = Vec::from_iter(mode.map(Field::SetMode));
         fields.extend(set.uid.map(Field::SetUid));
         fields.extend(set.gid.map(Field::SetGid));
         fields.extend(set.mtime.map(Field::SetMtime));
         self.log_fields(&mut table, ino, &fields)?;
-        let now = clock::now_ns();
-        let i = table.inode_mut(ino)?;
-        let a = &mut i.attr;
-        if let Some(m) = set.mode {
-            a.mode = m & 0o7777;
-        }
+        let a = &mut table.inode_mut(ino)?.attr;
+        a.mode = mode.unwrap_or(a.mode);
         a.uid = set.uid.or(a.uid);
         a.gid = set.gid.or(a.gid);
         a.mtime = set.mtime.unwrap_or(a.mtime);
         a.atime = set.atime.unwrap_or(a.atime);
-        a.ctime = now;
+        a.ctime = clock::now_ns();
         let stat = self.stat_of(table.inode(ino)?);
-        drop(table);
-        self.volume.wake();
-        self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino }]);
+        self.finish_change(table, [CacheInvalidation::Content { ino }]);
         Ok(stat)
     }
 
-    /// The ids whose records hold an inode's attributes.
-    fn field_ids(&self, i: &VolumeInode) -> Vec<crate::base::id::FileId> {
-        if i.kind == FileKind::Dir {
-            return i.shown.dirs.clone();
-        }
-        let mut ids: Vec<_> = i.shown.versions.iter().map(|v| v.id).collect();
-        ids.dedup();
-        ids
+    /// Ends a change: unlocks the table, wakes the worker, and tells the other mounts.
+    fn finish_change(
+        &self,
+        table: MutexGuard<'_, InodeTable>,
+        stale: impl IntoIterator<Item = CacheInvalidation>,
+    ) {
+        drop(table);
+        self.volume.wake();
+        self.invalidate_other_mounts(stale.into_iter().collect());
+    }
+
+    /// Returns whether the table has an inode, and the inode passes `test`.
+    fn test_inode(&self, ino: InodeNumber, test: impl FnOnce(&VolumeInode) -> bool) -> bool {
+        self.volume.lock().inodes.get(&ino).is_some_and(test)
     }
 
     /// Invalidates cache entries in the volume's other local mounts.
@@ -299,14 +335,5 @@ impl VolumeFs {
             return Err(InvalidName::TooLong(len).into());
         }
         self.volume.read(&data, 0, u32::MAX)
-    }
-
-    /// Returns whether an inode is shown as a conflict copy.
-    ///
-    /// # Errors
-    /// Fails with `ESTALE` if the inode does not exist.
-    pub fn is_conflict_copy(&self, ino: InodeNumber) -> FsResult<bool> {
-        let table = self.volume.lock();
-        Ok(table.inode(ino)?.shown.role != EntryRole::Main)
     }
 }

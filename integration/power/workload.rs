@@ -220,7 +220,7 @@ impl WorkloadRun {
         if truncate {
             self.intend(path, Some(b""));
         }
-        self.f.open(ino, true, truncate).expect("opened");
+        crate::local_cell::open_for_writing(&self.f, ino, truncate);
         if truncate {
             self.done();
         }

@@ -21,8 +21,7 @@ impl VolumeFs {
     /// Whether a read would update the inode's access time.
     #[must_use]
     pub fn is_access_due(&self, ino: InodeNumber) -> bool {
-        let table = self.volume.lock();
-        (table.inodes.get(&ino)).is_some_and(|inode| is_due(&inode.attr, clock::now_ns()))
+        self.test_inode(ino, |inode| is_due(&inode.attr, clock::now_ns()))
     }
 
     /// Sets the inode's access time to now.

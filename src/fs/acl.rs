@@ -32,25 +32,16 @@ pub(super) fn is_acl(name: &[u8]) -> bool {
     name.starts_with(ACL_PREFIX)
 }
 
-/// The type of an ACL entry, in the required entry order.
+/// The type of an ACL entry, with its stored number, in the required entry order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AclTag {
-    Owner,
-    User,
-    Group,
-    NamedGroup,
-    Mask,
-    Others,
+    Owner = 0x01,
+    User = 0x02,
+    Group = 0x04,
+    NamedGroup = 0x08,
+    Mask = 0x10,
+    Others = 0x20,
 }
-
-const TAGS: [(u16, AclTag); 6] = [
-    (0x01, AclTag::Owner),
-    (0x02, AclTag::User),
-    (0x04, AclTag::Group),
-    (0x08, AclTag::NamedGroup),
-    (0x10, AclTag::Mask),
-    (0x20, AclTag::Others),
-];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AclEntry {
@@ -90,11 +81,7 @@ impl PosixAcl {
     pub(super) fn bytes(&self) -> Vec<u8> {
         let mut out = VERSION.to_le_bytes().to_vec();
         for e in &self.0 {
-            let tag = TAGS
-                .iter()
-                .find(|(_, t)| *t == e.tag)
-                .map_or(0, |(n, _)| *n);
-            out.extend(tag.to_le_bytes());
+            out.extend((e.tag as u16).to_le_bytes());
             out.extend(e.perm.to_le_bytes());
             out.extend(e.id.to_le_bytes());
         }
@@ -141,20 +128,16 @@ impl PosixAcl {
 }
 
 fn parse_entry(bytes: &[u8; 8]) -> Option<AclEntry> {
+    use AclTag::{Group, Mask, NamedGroup, Others, Owner, User};
     let [t0, t1, p0, p1, id @ ..] = *bytes;
-    let tag = u16::from_le_bytes([t0, t1]);
-    let (_, tag) = TAGS.iter().find(|(n, _)| *n == tag)?;
+    let mut tags = [Owner, User, Group, NamedGroup, Mask, Others].into_iter();
+    let tag = tags.find(|tag| *tag as u16 == u16::from_le_bytes([t0, t1]))?;
     let perm = u16::from_le_bytes([p0, p1]);
     let id = match tag {
-        AclTag::User | AclTag::NamedGroup => u32::from_le_bytes(id),
+        User | NamedGroup => Some(u32::from_le_bytes(id)).filter(|id| *id != UNDEFINED_ID)?,
         _ => UNDEFINED_ID,
     };
-    let named = matches!(tag, AclTag::User | AclTag::NamedGroup);
-    (perm <= 7 && named == (id != UNDEFINED_ID)).then_some(AclEntry {
-        tag: *tag,
-        perm,
-        id,
-    })
+    (perm <= 7).then_some(AclEntry { tag, perm, id })
 }
 
 /// Returns the ACL to report for a stored value and a mode. Returns `None` for an invalid ACL, or

@@ -7,9 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
-use super::{FsResult, VolumeFs, data};
-use crate::base::clock;
-use crate::storage::journal::JournalPatch;
+use super::{FsResult, VolumeFs};
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber};
 use crate::volume::inode_table::CacheInvalidation;
@@ -17,23 +15,9 @@ use crate::volume::inode_table::CacheInvalidation;
 /// Zeros written under the table's lock at a time, where the disk cannot punch holes.
 const ZERO_STEP_BYTES: u64 = 1 << 20;
 
-/// The `fallocate` operation to apply to a byte range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AllocateMode {
-    /// Reserves disk space, and extends the file to the end of the range.
-    Grow,
-    /// Preallocation with `FALLOC_FL_KEEP_SIZE`, which has no effect.
-    Keep,
-    /// Punches a hole, without changing the size.
-    Punch,
-    /// Zeroes the range, extending the file if needed.
-    Zero,
-    /// Zeroes the range, without changing the size.
-    ZeroKeep,
-}
-
 impl VolumeFs {
-    /// Applies an `fallocate` operation to a byte range.
+    /// Applies `fallocate` to a byte range. `mode` has no flags other than `KEEP_SIZE` and one of
+    /// `PUNCH_HOLE` and `ZERO_RANGE`.
     ///
     /// # Errors
     /// Fails with `Invalid` for an empty range, `TooLarge`, `ReadOnly`, `IsDir`, or a journal or
@@ -41,7 +25,7 @@ impl VolumeFs {
     pub fn allocate(
         &self,
         ino: InodeNumber,
-        mode: AllocateMode,
+        mode: FallocateFlags,
         at: u64,
         len: u64,
     ) -> FsResult<()> {
@@ -55,7 +39,7 @@ impl VolumeFs {
     fn table_allocate(
         &self,
         ino: InodeNumber,
-        mode: AllocateMode,
+        mode: FallocateFlags,
         at: u64,
         len: u64,
     ) -> FsResult<()> {
@@ -63,14 +47,14 @@ impl VolumeFs {
             return Err(VolumeError::Invalid("an empty range"));
         }
         let end = at.saturating_add(len);
-        let grows = matches!(mode, AllocateMode::Grow | AllocateMode::Zero);
+        let grows = !mode.contains(FallocateFlags::KEEP_SIZE);
         let max = self.volume.file_bytes_max();
         if grows && end > max {
             return Err(VolumeError::TooLarge(max));
         }
-        let zeroes = !matches!(mode, AllocateMode::Grow | AllocateMode::Keep);
+        let zeroes = mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE);
         // Reserving comes first, so that a full disk leaves the content unchanged.
-        if mode != AllocateMode::Punch {
+        if !mode.contains(FallocateFlags::PUNCH_HOLE) {
             self.reserve(ino, at, end, mode)?;
         }
         let mut next = at;
@@ -82,11 +66,11 @@ impl VolumeFs {
         Ok(())
     }
 
-    /// Reserves disk space from `at` to `end`, and extends the file if `what` asks for that.
-    fn reserve(&self, ino: InodeNumber, at: u64, end: u64, mode: AllocateMode) -> FsResult<()> {
+    /// Reserves disk space from `at` to `end`, and extends the file if `mode` asks for that.
+    fn reserve(&self, ino: InodeNumber, at: u64, end: u64, mode: FallocateFlags) -> FsResult<()> {
         let (mut table, prepared) = self.lock_for_write(ino, end)?;
         let inode = table.inode(ino)?;
-        let (len, overlay) = (inode.data.len(), prepared.overlay_file(inode));
+        let (len, overlay) = (inode.data.len(), prepared.overlay_file(&inode.data));
         let allocated = match &overlay {
             Some(file) => file.metadata()?.blocks() * 512,
             None => len,
@@ -102,8 +86,7 @@ impl VolumeFs {
             let writer = file.writer()?;
             match fallocate(&writer, FallocateFlags::KEEP_SIZE, at, end - at) {
                 Ok(()) => file.note_reservation(end),
-                Err(Errno::OPNOTSUPP)
-                    if matches!(mode, AllocateMode::Zero | AllocateMode::ZeroKeep) => {}
+                Err(Errno::OPNOTSUPP) if mode.contains(FallocateFlags::ZERO_RANGE) => {}
                 Err(Errno::OPNOTSUPP) => return Err(VolumeError::Unsupported("reserving space")),
                 Err(errno) => {
                     // Frees a partial allocation, unless a program may be extending the file.
@@ -114,7 +97,7 @@ impl VolumeFs {
                 }
             }
         }
-        if len < end && matches!(mode, AllocateMode::Grow | AllocateMode::Zero) {
+        if len < end && !mode.contains(FallocateFlags::KEEP_SIZE) {
             self.resize(&mut table, ino, end, prepared)?;
         } else if overlay.is_some() && !inode.data.is_in_overlay() {
             self.begin_write(&mut table, ino, end, prepared)?;
@@ -129,7 +112,7 @@ impl VolumeFs {
         ino: InodeNumber,
         at: u64,
         range_end: u64,
-        mode: AllocateMode,
+        mode: FallocateFlags,
     ) -> FsResult<u64> {
         let (mut table, prepared) = self.lock_for_write(ino, 0)?;
         let mut end = table.inode(ino)?.data.len().min(range_end);
@@ -137,28 +120,11 @@ impl VolumeFs {
             return Ok(range_end);
         }
         self.begin_write(&mut table, ino, 0, prepared)?;
-        let i = table.inode(ino)?;
-        let (id, removed) = (i.id(), i.removed);
-        match i.data.clone() {
-            InodeContent::Memory(_) => {
-                let len = usize::try_from(end - at).map_err(|_| VolumeError::Invalid("range"))?;
-                let zeros = vec![0; len];
-                if !removed {
-                    let (data, mtime) = (zeros.clone(), clock::now_ns());
-                    let patch = JournalPatch::Bytes {
-                        id,
-                        at,
-                        data,
-                        mtime,
-                    };
-                    self.volume.log(&mut table, vec![patch])?;
-                }
-                data::overwrite(&mut table, ino, at, &zeros)?;
-            }
-            InodeContent::Overlay(s) => end = zero_range(&*s.writer()?, at, end, mode)?,
-            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
-                return Err(VolumeError::IsDir);
-            }
+        if let InodeContent::Overlay(s) = &table.inode(ino)?.data {
+            end = zero_range(&*s.writer()?, at, end, mode)?;
+        } else {
+            let len = usize::try_from(end - at).map_err(|_| VolumeError::Invalid("range"))?;
+            self.write_to_memory(&mut table, ino, at, &vec![0; len])?;
         }
         self.mark_written(&mut table, ino)?;
         Ok(end)
@@ -166,11 +132,7 @@ impl VolumeFs {
 }
 
 /// Zeroes a range, or only its start if the zeros have to be written. Returns how far it got.
-fn zero_range(file: &File, at: u64, end: u64, what: AllocateMode) -> io::Result<u64> {
-    let mode = match what {
-        AllocateMode::Punch => FallocateFlags::PUNCH_HOLE,
-        _ => FallocateFlags::ZERO_RANGE,
-    };
+fn zero_range(file: &File, at: u64, end: u64, mode: FallocateFlags) -> io::Result<u64> {
     match fallocate(file, mode | FallocateFlags::KEEP_SIZE, at, end - at) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
         result => return Ok(result.map(|()| end)?),
@@ -180,9 +142,7 @@ fn zero_range(file: &File, at: u64, end: u64, what: AllocateMode) -> io::Result<
         found => found.unwrap_or(at).min(end),
     };
     let len = (end - start).min(ZERO_STEP_BYTES);
-    file.write_all_at(
-        &vec![0; usize::try_from(len).map_err(io::Error::other)?],
-        start,
-    )?;
+    let zeros = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    file.write_all_at(&zeros, start)?;
     Ok(start + len)
 }

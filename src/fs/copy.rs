@@ -38,7 +38,11 @@ impl VolumeFs {
         let mut done = 0;
         while done < len {
             let step = u32::try_from(len - done).map_or(STEP_BYTES, |left| left.min(STEP_BYTES));
-            let copied = self.copy_step((from, handle, at + done), (to, to_at + done), step);
+            let read = self.read_handle(from, handle, at + done, step);
+            let copied = read.and_then(|bytes| match bytes.is_empty() {
+                true => Ok(0),
+                false => self.write(to, to_at + done, &bytes),
+            });
             match copied {
                 Ok(0) => break,
                 Ok(n) => done += u64::from(n),
@@ -70,10 +74,10 @@ impl VolumeFs {
         };
         let already_copied = matches!(&i.data, InodeContent::Blob { id, .. } if *id == blob);
         let is_empty = i.data.is_empty() && i.kind == FileKind::File && i.passthrough.is_none();
-        if !already_copied && (at > 0 || len < size || !is_empty || i.removed) {
-            return Ok(None);
-        }
         if !already_copied {
+            if at > 0 || len < size || !is_empty || i.removed {
+                return Ok(None);
+            }
             let patch = JournalPatch::Open {
                 id: i.id(),
                 base: i.shown.versions.iter().map(|v| v.content).collect(),
@@ -90,23 +94,8 @@ impl VolumeFs {
             drop(table);
             self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino: to }]);
         }
-        let n = len
-            .min(size.saturating_sub(at))
-            .min(REPORTED_BYTES_MAX.into());
-        Ok(u32::try_from(n).ok())
-    }
-
-    fn copy_step(
-        &self,
-        (from, handle, at): (InodeNumber, u64, u64),
-        (to, to_at): (InodeNumber, u64),
-        len: u32,
-    ) -> FsResult<u32> {
-        let bytes = self.read_handle(from, handle, at, len)?;
-        match bytes.is_empty() {
-            true => Ok(0),
-            false => self.write(to, to_at, &bytes),
-        }
+        let copied = len.min(size.saturating_sub(at));
+        Ok(u32::try_from(copied.min(REPORTED_BYTES_MAX.into())).ok())
     }
 }
 

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::local_save::WaitReason;
-use super::{CallerCredentials, FsResult, InodeStat, VolumeFs, acl, save};
+use super::patches::{initial_fields, pending_version, set_fields, write_bytes};
+use super::{CallerCredentials, FsResult, InodeStat, VolumeFs, acl, attr_at, save};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::limit::SYMLINK_BYTES_MAX;
 use crate::base::name::EntryName;
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
+use crate::model::record::change::RecordChange;
 use crate::model::record::model::FileKind;
 use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
@@ -19,9 +20,6 @@ use crate::volume::inode::{
     VolumeInode,
 };
 use crate::volume::inode_table::{CacheInvalidation, InodeTable, memory, null_oid};
-
-/// The set-group-id bit.
-const SET_GROUP: u32 = 0o2000;
 
 impl VolumeFs {
     /// Creates a directory.
@@ -35,7 +33,7 @@ impl VolumeFs {
         mode: u32,
         caller: CallerCredentials,
     ) -> FsResult<InodeStat> {
-        self.create_entry(dir, name, FileKind::Dir, mode, caller, Vec::new(), false)
+        self.create_entry((dir, name), (FileKind::Dir, mode, b""), caller, false)
     }
 
     /// Creates a symbolic link.
@@ -52,18 +50,11 @@ impl VolumeFs {
         if target.is_empty() || target.len() > SYMLINK_BYTES_MAX {
             return Err(VolumeError::Invalid("length of the link's target"));
         }
-        self.create_entry(
-            dir,
-            name,
-            FileKind::Symlink,
-            0o777,
-            caller,
-            target.to_vec(),
-            false,
-        )
+        let link = (FileKind::Symlink, 0o777, target);
+        self.create_entry((dir, name), link, caller, false)
     }
 
-    /// Creates a FIFO, a socket or a device node.
+    /// Creates a regular file, a FIFO, a socket or a device node.
     ///
     /// # Errors
     /// See [`VolumeFs::mkdir`]. Also fails with `Invalid` for any different kind.
@@ -75,16 +66,12 @@ impl VolumeFs {
         mode: u32,
         caller: CallerCredentials,
     ) -> FsResult<InodeStat> {
+        use FileKind::{BlockDevice, CharDevice, Fifo, File, Socket};
         match kind {
-            FileKind::Fifo
-            | FileKind::Socket
-            | FileKind::CharDevice(_)
-            | FileKind::BlockDevice(_) => {
-                self.create_entry(dir, name, kind, mode, caller, Vec::new(), false)
+            File | Fifo | Socket | CharDevice(_) | BlockDevice(_) => {
+                self.create_entry((dir, name), (kind, mode, b""), caller, false)
             }
-            _ => Err(VolumeError::Invalid(
-                "mknod requires a FIFO, socket or device type",
-            )),
+            _ => Err(VolumeError::Invalid("unknown file type for mknod")),
         }
     }
 
@@ -100,26 +87,20 @@ impl VolumeFs {
         caller: CallerCredentials,
         open: bool,
     ) -> FsResult<InodeStat> {
-        self.create_entry(dir, name, FileKind::File, mode, caller, Vec::new(), open)
+        self.create_entry((dir, name), (FileKind::File, mode, b""), caller, open)
     }
 
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "one place that creates all kinds"
-    )]
+    /// Creates an entry of any kind. `bytes` is the target of a symbolic link, and otherwise empty.
     fn create_entry(
         &self,
-        dir: InodeNumber,
-        name: &[u8],
-        kind: FileKind,
-        mode: u32,
+        (dir, name): (InodeNumber, &[u8]),
+        (kind, mode, bytes): (FileKind, u32, &[u8]),
         caller: CallerCredentials,
-        bytes: Vec<u8>,
         open: bool,
     ) -> FsResult<InodeStat> {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
-        if let Some(stat) = self.local_create((dir, &name), (kind, mode, &bytes), caller, open)? {
+        if let Some(stat) = self.local_create((dir, &name), (kind, mode, bytes), caller, open)? {
             return Ok(stat);
         }
         let wait = match kind {
@@ -138,18 +119,17 @@ impl VolumeFs {
         let id = table.allocate_file_id();
         self.refresh_root(&mut table, dir)?;
         let parent_inode = table.inode(dir)?;
-        let acl::InitialPermissions { mut mode, xattrs } = acl::inherit(
-            &parent_inode.shown.xattrs,
-            kind,
-            mode & 0o7777,
-            caller.umask,
-        );
+        let inheritable = &parent_inode.shown.xattrs;
+        let acl::InitialPermissions { mut mode, xattrs } =
+            acl::inherit(inheritable, kind, mode & 0o7777, caller.umask);
         let uid = (caller.uid != self.owner.uid).then_some(caller.uid);
         let mut gid = (caller.gid != self.owner.gid).then_some(caller.gid);
         // New entries in a setgid directory inherit the directory's group.
-        if parent_inode.attr.mode & SET_GROUP != 0 {
+        if parent_inode.attr.mode & libc::S_ISGID != 0 {
             gid = parent_inode.attr.gid;
-            mode |= if kind == FileKind::Dir { SET_GROUP } else { 0 };
+            if kind == FileKind::Dir {
+                mode |= libc::S_ISGID;
+            }
         }
         // An editor may be recreating a file just renamed or removed. If so, keep the file's id.
         let mut resumed = None;
@@ -157,7 +137,7 @@ impl VolumeFs {
             resumed = self.find_resumable_file(&mut table, dir, &name)?;
         }
         let id = resumed.as_ref().map_or(id, |r| r.id);
-        let field = |id, field| JournalPatch::Meta(RecordChange::Field { id, field });
+        let attr = attr_at(mode, (uid, gid), now);
         let mut patches = match &resumed {
             Some(r) => r.patches.clone(),
             None => vec![JournalPatch::Meta(RecordChange::Create {
@@ -168,44 +148,31 @@ impl VolumeFs {
                 blob: null_oid(),
             })],
         };
-        patches.push(field(id, Field::SetMode(mode)));
-        patches.push(field(id, Field::SetMtime(now)));
-        patches.extend(uid.map(|u| field(id, Field::SetUid(u))));
-        patches.extend(gid.map(|g| field(id, Field::SetGid(g))));
-        let inherited = Field::diff_xattrs(&BTreeMap::new(), &xattrs);
-        patches.extend(inherited.into_iter().map(|f| field(id, f)));
+        patches.extend(set_fields(id, initial_fields(attr, &xattrs)));
         if !bytes.is_empty() {
-            let data = bytes.clone();
-            patches.push(JournalPatch::Bytes {
-                id,
-                at: 0,
-                data,
-                mtime: now,
-            });
+            patches.push(write_bytes(id, 0, bytes, now));
         }
-        patches.push(field(parent, Field::SetMtime(now)));
-        let entry = self.volume.log(&mut table, patches)?;
-        let attr = InodeAttr {
+        let since = self.log_name_change(&mut table, patches, &[dir], now)?;
+        let shown = VisibleEntry {
+            name: name.clone(),
+            role: EntryRole::Main,
+            dirs: Vec::from_iter((kind == FileKind::Dir).then_some(id)),
+            kind,
+            blob: null_oid(),
             mode,
+            mtime: now,
             uid,
             gid,
-            mtime: now,
-            ctime: now,
-            atime: now,
+            parents: table.inode(dir)?.shown.dirs.clone(),
+            versions: vec![pending_version(id)],
+            merged: false,
+            link_records: Vec::new(),
+            links: 0,
+            xattrs: BTreeMap::new(),
         };
-        let parents = table.inode(dir)?.shown.dirs.clone();
-        let ino = add_inode(
-            &mut table,
-            id,
-            kind,
-            attr,
-            name.clone(),
-            bytes,
-            open,
-            parents,
-        );
+        let ino = add_inode(&mut table, id, shown, attr, bytes, open);
         // After a backup, the file is the next version of a replicated document.
-        let continues_document = resumed.as_ref().is_some_and(save::ResumedFile::has_backup);
+        let continues_document = resumed.as_ref().is_some_and(|it| it.backup.is_some());
         if let Some(reason) = wait.filter(|_| !continues_document) {
             (table.waiting).begin(ino, reason == WaitReason::ForLocalName, Instant::now());
             if !open {
@@ -219,60 +186,29 @@ impl VolumeFs {
         i.shown.xattrs = xattrs;
         i.place = Some((dir, name.clone()));
         i.lookups = 1;
-        table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since: entry });
+        table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
         table.touch_dir(dir, now);
         if kind == FileKind::Dir {
             table.inode_mut(dir)?.subdirs.adjust(1);
         }
         let stat = self.stat_of(table.inode(ino)?);
         let notice = self.name_notice(&table, (dir, &name), None, Some(ino));
-        drop(table);
-        self.volume.wake();
-        self.invalidate_other_mounts(
-            notice
-                .into_iter()
-                .chain([CacheInvalidation::Entry { dir, name }])
-                .collect(),
-        );
+        let entry = CacheInvalidation::Entry { dir, name };
+        self.finish_change(table, notice.into_iter().chain([entry]));
         Ok(stat)
     }
 }
 
-#[expect(clippy::too_many_arguments, reason = "the parts of one inode")]
+/// Adds the inode of a new entry to the table.
 fn add_inode(
     table: &mut InodeTable,
     id: FileId,
-    kind: FileKind,
+    shown: VisibleEntry,
     attr: InodeAttr,
-    name: EntryName,
-    bytes: Vec<u8>,
+    bytes: &[u8],
     open: bool,
-    parents: Vec<FileId>,
 ) -> InodeNumber {
-    let is_dir = kind == FileKind::Dir;
-    let shown = VisibleEntry {
-        name,
-        role: EntryRole::Main,
-        dirs: if is_dir { vec![id] } else { Vec::new() },
-        kind,
-        blob: null_oid(),
-        mode: attr.mode,
-        mtime: attr.mtime,
-        uid: attr.uid,
-        gid: attr.gid,
-        parents,
-        versions: vec![VersionRef {
-            id,
-            content: PENDING_DOT,
-            location: PENDING_DOT,
-            is_latest: true,
-        }],
-        merged: false,
-        link_records: Vec::new(),
-        links: 0,
-        xattrs: BTreeMap::new(),
-    };
-    let ino = table.fresh_ino();
+    let (ino, kind) = (table.fresh_ino(), shown.kind);
     let dirty = kind.has_bytes().then(|| DirtyState {
         flushed: !open,
         ..DirtyState::new(table.last_taken_entry).after_write()
@@ -281,15 +217,13 @@ fn add_inode(
         kind,
         attr,
         subdirs: SubdirCount::Count(0),
-        data: if kind.has_bytes() {
-            memory(bytes)
-        } else {
-            InodeContent::None
+        data: match kind.has_bytes() {
+            true => memory(bytes.to_vec()),
+            false => InodeContent::None,
         },
         pages: PageCacheState::Current,
         dirty,
         is_new: true,
-
         created_ms: clock::now_ms(),
         opens: u32::from(open),
         writers: u32::from(open),

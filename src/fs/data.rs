@@ -3,6 +3,8 @@
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
+use super::errno::busy;
+use super::patches::{replace_content, write_bytes};
 use super::{FsResult, VolumeFs};
 use crate::base::clock;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
@@ -19,13 +21,9 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `IsDir`, or on a store error.
     pub fn read(&self, ino: InodeNumber, at: u64, len: u32) -> FsResult<Vec<u8>> {
-        let data = {
-            let table = self.volume.lock();
-            let i = table.inode(ino)?;
-            if i.kind == FileKind::Dir {
-                return Err(VolumeError::IsDir);
-            }
-            i.data.clone()
+        let data = match self.volume.lock().inode(ino)? {
+            i if i.kind == FileKind::Dir => return Err(VolumeError::IsDir),
+            i => i.data.clone(),
         };
         self.volume
             .retry_with_fetch(|| self.volume.read(&data, at, len))
@@ -39,10 +37,7 @@ impl VolumeFs {
 
     /// Implements [`VolumeFs::may_need_fetch`] for the inode table.
     pub(super) fn table_may_wait(&self, ino: InodeNumber) -> bool {
-        let data = {
-            let table = self.volume.lock();
-            table.inodes.get(&ino).map(|i| i.data.clone())
-        };
+        let data = self.volume.lock().inodes.get(&ino).map(|i| i.data.clone());
         data.is_some_and(|d| self.volume.may_need_fetch(&d).unwrap_or(false))
     }
 
@@ -90,30 +85,10 @@ impl VolumeFs {
             }
         };
         self.begin_write(&mut table, ino, end, prepared)?;
-        let i = table.inode(ino)?;
-        let id = i.id();
-        // A clone of the data would make `overwrite` copy the whole file.
-        match &i.data {
-            InodeContent::Memory(_) => {
-                if !i.removed {
-                    let data = bytes.to_vec();
-                    let mtime = clock::now_ns();
-                    let entry = vec![JournalPatch::Bytes {
-                        id,
-                        at,
-                        data,
-                        mtime,
-                    }];
-                    self.volume.log(&mut table, entry)?;
-                }
-                overwrite(&mut table, ino, at, bytes)?;
-            }
-            InodeContent::Overlay(s) => {
-                n = write_at(&*s.writer()?, bytes, at)?;
-            }
-            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
-                return Err(VolumeError::IsDir);
-            }
+        // A clone of the data would make `write_to_memory` copy the whole file.
+        match &table.inode(ino)?.data {
+            InodeContent::Overlay(s) => n = write_at(&*s.writer()?, bytes, at)?,
+            _ => self.write_to_memory(&mut table, ino, at, bytes)?,
         }
         self.mark_written(&mut table, ino)?;
         drop(table);
@@ -126,6 +101,31 @@ impl VolumeFs {
         Ok(n)
     }
 
+    /// Journals and applies a write to a file whose content is in memory.
+    pub(super) fn write_to_memory(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        at: u64,
+        bytes: &[u8],
+    ) -> FsResult<()> {
+        let i = table.inode(ino)?;
+        if !matches!(i.data, InodeContent::Memory(_)) {
+            return Err(VolumeError::IsDir);
+        }
+        if !i.removed {
+            let patch = write_bytes(i.id(), at, bytes, clock::now_ns());
+            self.volume.log(table, vec![patch])?;
+        }
+        if let InodeContent::Memory(content) = &mut table.inode_mut(ino)?.data {
+            let at = usize::try_from(at).map_err(|_| VolumeError::Invalid("offset"))?;
+            let (content, end) = (Arc::make_mut(content), at + bytes.len());
+            content.resize(content.len().max(end), 0);
+            content[at..end].copy_from_slice(bytes);
+        }
+        Ok(())
+    }
+
     /// Prepares a write up to offset `end`, then returns with the table locked.
     ///
     /// Creates, thaws and syncs the overlay file as needed, outside the lock. Existing durable
@@ -135,12 +135,12 @@ impl VolumeFs {
         &self,
         ino: InodeNumber,
         end: u64,
-    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedWrite)> {
+    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
         let max = self.volume.file_bytes_max();
         if end > max {
             return Err(VolumeError::TooLarge(max));
         }
-        let mut prepared = PreparedWrite::default();
+        let mut prepared = PreparedOverlay::default();
         loop {
             let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
             let i = table.inode(ino)?;
@@ -162,7 +162,7 @@ impl VolumeFs {
                     prepared.synced = Some(s);
                 }
                 InodeContent::Memory(_) | InodeContent::Blob { .. } | InodeContent::Preview(_)
-                    if needs_overlay(&i.data, end) && !prepared.is_copy_of(i) =>
+                    if needs_overlay(&i.data, end) && prepared.copy_of(&i.data).is_none() =>
                 {
                     let data = i.data.clone();
                     let must_sync = !(i.removed || i.is_new && i.dirty.is_some_and(|d| !d.synced));
@@ -182,14 +182,12 @@ impl VolumeFs {
     pub(super) fn lock_for_truncate(
         &self,
         ino: InodeNumber,
-    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedWrite)> {
-        if self.is_passthrough(ino) {
+    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
+        if self.test_inode(ino, |i| i.passthrough.is_some()) {
             return self.lock_for_write(ino, 0);
         }
-        Ok((
-            self.lock_as_sole_writer(|_| Ok(vec![ino]))?,
-            PreparedWrite::default(),
-        ))
+        let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
+        Ok((table, PreparedOverlay::default()))
     }
 
     /// Locks the table once the selected inodes are the only writers of the respective files. The
@@ -210,11 +208,8 @@ impl VolumeFs {
             for ino in &inos {
                 table.detect_writes(*ino);
             }
-            let id = |i: &InodeNumber| table.inodes.get(i).map(VolumeInode::id);
-            let rewritten = inos
-                .iter()
-                .filter_map(id)
-                .any(|id| table.rewritten.contains(&id));
+            let mut inodes = inos.iter().filter_map(|ino| table.inodes.get(ino));
+            let rewritten = inodes.any(|i| table.rewritten.contains(&i.id()));
             let other = inos.iter().find_map(|i| table.other_writer(*i));
             if other.is_none() && !rewritten {
                 return Ok(table);
@@ -231,7 +226,7 @@ impl VolumeFs {
             drop(table);
             self.volume.commit_now()?;
         }
-        Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into())
+        Err(busy())
     }
 
     /// Makes an inode's content writable, in memory or in an overlay file, and journals the
@@ -241,7 +236,7 @@ impl VolumeFs {
         table: &mut InodeTable,
         ino: InodeNumber,
         end: u64,
-        prepared: PreparedWrite,
+        prepared: PreparedOverlay,
     ) -> FsResult<()> {
         let i = table.inode(ino)?;
         if i.kind != FileKind::File {
@@ -291,14 +286,7 @@ impl VolumeFs {
             if let (false, InodeContent::Memory(m)) = (known, data.as_ref().unwrap_or(&i.data))
                 && !m.is_empty()
             {
-                let (data, mtime) = (m.as_ref().clone(), i.attr.mtime);
-                patches.push(JournalPatch::Size { id, len: 0, mtime });
-                patches.push(JournalPatch::Bytes {
-                    id,
-                    at: 0,
-                    data,
-                    mtime,
-                });
+                patches.extend(replace_content(id, m, i.attr.mtime));
             }
             let blob = if known { i.shown.blob } else { null_oid() };
             patches.insert(0, i.open_patch(blob));
@@ -331,11 +319,8 @@ impl VolumeFs {
         if i.removed {
             return Ok(());
         }
-        i.dirty = Some(
-            i.dirty
-                .unwrap_or_else(|| DirtyState::new(taken))
-                .after_write(),
-        );
+        let dirty = i.dirty.unwrap_or_else(|| DirtyState::new(taken));
+        i.dirty = Some(dirty.after_write());
         let id = i.id();
         table.dirty.insert(ino);
         table.writing.insert(id, ino);
@@ -349,11 +334,8 @@ impl VolumeFs {
         table: &mut InodeTable,
         ino: InodeNumber,
         len: u64,
-        prepared: PreparedWrite,
+        prepared: PreparedOverlay,
     ) -> FsResult<()> {
-        if table.inode(ino)?.kind == FileKind::Dir {
-            return Err(VolumeError::IsDir);
-        }
         if table.inode(ino)?.kind != FileKind::File {
             return Err(VolumeError::IsDir);
         }
@@ -366,11 +348,8 @@ impl VolumeFs {
         let is_frozen = matches!(&i.data, InodeContent::Overlay(s) if s.is_frozen());
         let (id, removed) = (i.id(), i.removed);
         let is_first = (needs_open_patch(i) || is_frozen && !removed) && !passthrough;
-        let starts_empty = len == 0
-            && (is_first
-                || is_frozen
-                || matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_)));
-        let starts_empty = starts_empty && !passthrough;
+        let is_stored = matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_));
+        let starts_empty = len == 0 && !passthrough && (is_first || is_frozen || is_stored);
         let mut patches = Vec::new();
         if len == 0 && is_first {
             // Use a single entry for the two patches. If only `Open` fit on the disk, recovery
@@ -436,9 +415,7 @@ impl VolumeFs {
         }
         Ok(self.volume.journal().sync(last)?)
     }
-}
 
-impl VolumeFs {
     /// Makes every earlier directory change durable.
     ///
     /// # Errors
@@ -452,36 +429,38 @@ impl VolumeFs {
 /// Maximum number of times a writer yields to a competing writer of the same file.
 const WRITER_RETRIES_MAX: usize = 1_000;
 
-/// Results of the slow steps done outside the table lock before a write.
+/// Results of the slow steps done outside the table lock, before a write or a passthrough open.
 #[derive(Debug, Default)]
-pub(super) struct PreparedWrite {
+pub(super) struct PreparedOverlay {
     /// The source content and the overlay file copied from the content.
-    copy: Option<(InodeContent, Arc<OverlayFile>)>,
+    pub(super) copy: Option<(InodeContent, Arc<OverlayFile>)>,
     /// An overlay file that has been synced.
-    synced: Option<Arc<OverlayFile>>,
+    pub(super) synced: Option<Arc<OverlayFile>>,
 }
 
-impl PreparedWrite {
-    /// Returns the overlay file that the next change of the inode goes to, if it goes to one.
-    pub(super) fn overlay_file(&self, i: &VolumeInode) -> Option<Arc<OverlayFile>> {
-        match (&i.data, &self.copy) {
-            (InodeContent::Overlay(file), _) => Some(file.clone()),
-            (_, Some((_, file))) if self.is_copy_of(i) => Some(file.clone()),
-            _ => None,
+impl PreparedOverlay {
+    /// Returns the overlay file that the next change of the content goes to, if it goes to one.
+    pub(super) fn overlay_file(&self, data: &InodeContent) -> Option<Arc<OverlayFile>> {
+        match data {
+            InodeContent::Overlay(file) => Some(file.clone()),
+            _ => self.copy_of(data).cloned(),
         }
     }
 
-    fn is_synced(&self, s: &Arc<OverlayFile>) -> bool {
+    pub(super) fn is_synced(&self, s: &Arc<OverlayFile>) -> bool {
         self.synced.as_ref().is_some_and(|m| Arc::ptr_eq(m, s))
     }
 
-    fn is_copy_of(&self, i: &VolumeInode) -> bool {
-        match (self.copy.as_ref().map(|(d, _)| d), &i.data) {
-            (Some(InodeContent::Memory(a)), InodeContent::Memory(b)) => Arc::ptr_eq(a, b),
-            (Some(InodeContent::Blob { id: a, .. }), InodeContent::Blob { id: b, .. }) => a == b,
-            (Some(InodeContent::Preview(a)), InodeContent::Preview(b)) => a == b,
+    /// Returns the prepared copy, unless the content has changed since the copy was made.
+    pub(super) fn copy_of(&self, data: &InodeContent) -> Option<&Arc<OverlayFile>> {
+        let (source, copy) = self.copy.as_ref()?;
+        let is_same = match (source, data) {
+            (InodeContent::Memory(a), InodeContent::Memory(b)) => Arc::ptr_eq(a, b),
+            (InodeContent::Blob { id: a, .. }, InodeContent::Blob { id: b, .. }) => a == b,
+            (InodeContent::Preview(a), InodeContent::Preview(b)) => a == b,
             _ => false,
-        }
+        };
+        is_same.then_some(copy)
     }
 }
 
@@ -505,31 +484,6 @@ pub(super) fn mark_flushed(table: &mut InodeTable, ino: InodeNumber) -> FsResult
     };
     d.flushed = true;
     Ok(true)
-}
-
-/// Writes to a file whose content is in memory.
-pub(super) fn overwrite(
-    table: &mut InodeTable,
-    ino: InodeNumber,
-    at: u64,
-    bytes: &[u8],
-) -> FsResult<()> {
-    match &mut table.inode_mut(ino)?.data {
-        InodeContent::Memory(m) => write_to_buffer(Arc::make_mut(m), at, bytes),
-        _ => Ok(()),
-    }
-}
-
-fn write_to_buffer(to: &mut Vec<u8>, at: u64, bytes: &[u8]) -> FsResult<()> {
-    let at = usize::try_from(at).map_err(|_| VolumeError::Invalid("offset"))?;
-    let end = at + bytes.len();
-    if to.len() < end {
-        to.resize(end, 0);
-    }
-    if let Some(dest) = to.get_mut(at..end) {
-        dest.copy_from_slice(bytes);
-    }
-    Ok(())
 }
 
 /// Writes as much as possible. Fails only if nothing was written.

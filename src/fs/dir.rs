@@ -7,7 +7,7 @@ use crate::volume::inode::{InodeNumber, SubdirCount};
 use crate::volume::inode_table::stable_ino;
 
 /// Cookies below this are for `.` and `..`.
-pub const FIRST_COOKIE: u64 = 16;
+const FIRST_COOKIE: u64 = 16;
 
 /// An entry of a directory listing.
 #[derive(Debug, Clone)]
@@ -23,14 +23,19 @@ pub struct ReaddirEntry {
     pub kind: FileKind,
 }
 
-pub(super) fn cookie(name: &EntryName) -> u64 {
-    let hash = blake3::hash(name.as_bytes());
-    let (first, _) = hash
-        .as_bytes()
-        .split_first_chunk()
-        .unwrap_or((&[0; 8], &[]));
-    // Clear the top bit, since offsets are signed.
-    (u64::from_le_bytes(*first) >> 1).max(FIRST_COOKIE)
+impl ReaddirEntry {
+    pub(super) fn new(ino: InodeNumber, name: EntryName, kind: FileKind) -> Self {
+        let hash = blake3::hash(name.as_bytes());
+        let first = hash.as_bytes().first_chunk().copied().unwrap_or_default();
+        // Clear the top bit, since offsets are signed.
+        let cookie = (u64::from_le_bytes(first) >> 1).max(FIRST_COOKIE);
+        Self {
+            cookie,
+            ino,
+            name,
+            kind,
+        }
+    }
 }
 
 impl VolumeFs {
@@ -41,18 +46,10 @@ impl VolumeFs {
         let dirs = names.iter().filter(|l| l.kind == FileKind::Dir).count();
         table.inode_mut(dir)?.subdirs = SubdirCount::Count(u32::try_from(dirs).unwrap_or(u32::MAX));
         drop(table);
-        let mut entries: Vec<ReaddirEntry> = names
-            .into_iter()
-            .map(|l| ReaddirEntry {
-                cookie: cookie(&l.name),
-                ino: l
-                    .ino
-                    .or_else(|| l.shown.as_ref().map(stable_ino))
-                    .unwrap_or_default(),
-                name: l.name,
-                kind: l.kind.posix_kind(),
-            })
-            .collect();
+        let mut entries = Vec::from_iter(names.into_iter().map(|l| {
+            let ino = l.ino.or_else(|| l.shown.as_ref().map(stable_ino));
+            ReaddirEntry::new(ino.unwrap_or_default(), l.name, l.kind.posix_kind())
+        }));
         entries.sort_unstable_by_key(|e| e.cookie);
         Ok(entries)
     }

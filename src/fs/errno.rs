@@ -49,3 +49,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::Stopped => libc::EIO,
     }
 }
+
+/// Returns the error for an operation that concurrent changes keep from completing.
+pub(super) fn busy() -> VolumeError {
+    std::io::Error::from(std::io::ErrorKind::ResourceBusy).into()
+}

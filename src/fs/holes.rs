@@ -10,6 +10,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use rustix::fs::SeekFrom;
+
 use super::{FsResult, VolumeFs};
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
@@ -22,6 +24,15 @@ pub enum SeekTarget {
     Data,
     /// The next hole. The end of the file counts as a hole.
     Hole,
+}
+
+impl SeekTarget {
+    pub(super) fn starting_at(self, at: u64) -> SeekFrom {
+        match self {
+            Self::Data => SeekFrom::Data(at),
+            Self::Hole => SeekFrom::Hole(at),
+        }
+    }
 }
 
 impl VolumeFs {
@@ -46,12 +57,8 @@ impl VolumeFs {
         let end = i.data.len();
         drop(table);
         if let Some(s) = overlay {
-            let from = match target {
-                SeekTarget::Data => rustix::fs::SeekFrom::Data(at),
-                SeekTarget::Hole => rustix::fs::SeekFrom::Hole(at),
-            };
             // Moving the shared offset is safe, because reads and writes are positional.
-            return match rustix::fs::seek(s.file()?, from) {
+            return match rustix::fs::seek(s.file()?, target.starting_at(at)) {
                 Err(rustix::io::Errno::NXIO) => Err(VolumeError::PastEnd),
                 other => Ok(other.map_err(std::io::Error::from)?),
             };

@@ -5,17 +5,17 @@
 //! name has a link record. If the original name is unlinked while a link is still uncommitted, the
 //! file moves to the link's name.
 
-use super::names::{FileDots, reject_dirty_conflict_copy};
-use super::{FsResult, InodeStat, VolumeFs};
+use super::errno::busy;
+use super::patches::{FileDots, from_changes, mark_copy, pending_version};
+use super::{FsResult, InodeStat, VolumeFs, stale_entry};
 use crate::base::clock;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext};
+use crate::model::merge::intent::EntryTarget;
 use crate::model::merge::visible::{EntryRole, VersionRef};
-use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::record::change::{PENDING_DOT, RecordChange};
 use crate::model::record::model::FileKind;
-use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{ChildEntry, InodeNumber, OtherName, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable, null_oid};
@@ -34,10 +34,10 @@ impl VolumeFs {
             return Ok(stat);
         }
         let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
-        if table.inode(ino)?.kind == FileKind::Dir {
+        let i = table.inode(ino)?;
+        if i.kind == FileKind::Dir {
             return Err(VolumeError::IsDir);
         }
-        let i = table.inode(ino)?;
         if i.removed || i.link_count == 0 || table.inode(dir)?.removed {
             return Err(VolumeError::NotFound);
         }
@@ -52,12 +52,9 @@ impl VolumeFs {
             dirs: &parents,
             name: &name,
         };
-        let sight = IntentContext {
-            src: self.volume.source(&table.view),
-            state: &table.view.state,
-        };
+        let sight = self.intent_context(&table);
         let shown = &table.inode(ino)?.shown;
-        let mut changes = if has_place && self.matches_view(&table, ino)? {
+        let changes = if has_place && self.matches_view(&table, ino)? {
             intent::link(sight, shown, target, (fresh, own))?
         } else {
             let link = (FileKind::Link(shown.id()), null_oid());
@@ -74,12 +71,7 @@ impl VolumeFs {
             _ => None,
         });
         let now = clock::now_ns();
-        changes.push(RecordChange::Field {
-            id: table.inode(dir)?.id(),
-            field: Field::SetMtime(now),
-        });
-        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
-        let since = self.volume.log(&mut table, patches)?;
+        let since = self.log_name_change(&mut table, from_changes(changes), &[dir], now)?;
         if was_split {
             super::save::split_off_file(&mut table, ino, own)?;
         }
@@ -95,12 +87,7 @@ impl VolumeFs {
             name: name.clone(),
             parents,
             role: EntryRole::Main,
-            link: vec![VersionRef {
-                id: fresh,
-                content: PENDING_DOT,
-                location: PENDING_DOT,
-                is_latest: true,
-            }],
+            link: vec![pending_version(fresh)],
         });
         if i.place.is_none() {
             i.set_primary_name(dir, &name);
@@ -110,13 +97,8 @@ impl VolumeFs {
         i.attr.ctime = now;
         let stat = self.stat_of(table.inode(ino)?);
         let notice = self.name_notice(&table, (dir, &name), None, Some(ino));
-        drop(table);
-        self.volume.wake();
-        let stale = [
-            CacheInvalidation::Entry { dir, name },
-            CacheInvalidation::Attr { ino },
-        ];
-        self.invalidate_other_mounts(stale.into_iter().chain(notice).collect());
+        let stale = [stale_entry((dir, &name)), CacheInvalidation::Attr { ino }];
+        self.finish_change(table, stale.into_iter().chain(notice));
         Ok(stat)
     }
 
@@ -167,11 +149,8 @@ pub(super) fn move_to_link(
             v.location = PENDING_DOT;
         }
     }
-    table.set_child(
-        successor.dir,
-        successor.name,
-        ChildEntry::Bound { ino, since },
-    );
+    let entry = ChildEntry::Bound { ino, since };
+    table.set_child(successor.dir, successor.name, entry);
 }
 
 fn drop_record(l: &VersionRef) -> RecordChange {
@@ -197,14 +176,11 @@ pub(super) fn drop_name(
     if i.kind == FileKind::Dir || is_new || (link.is_empty() && !i.has_other_names()) {
         return out;
     }
-    let at = link.first().or_else(|| i.shown.versions.first());
-    // Insert at the front: a link record's `Drop` must be directly followed by the matching
-    // `Unlink`.
-    out.splice(
-        0..0,
-        at.into_iter()
-            .flat_map(|at| mark_copies_at(copies, at.location)),
-    );
+    if let Some(at) = link.first().or_else(|| i.shown.versions.first()) {
+        // Insert at the front: a link record's `Drop` must be directly followed by the matching
+        // `Unlink`.
+        out.splice(0..0, copies.iter().map(|v| mark_copy(v, at.location)));
+    }
     for (id, content, location) in all {
         out.push(RecordChange::Unlink {
             id: *id,
@@ -216,14 +192,6 @@ pub(super) fn drop_name(
         });
     }
     out
-}
-
-fn mark_copies_at(copies: &[VersionRef], location: Dot) -> impl Iterator<Item = RecordChange> {
-    copies.iter().map(move |v| RecordChange::MarkCopy {
-        id: v.id,
-        content: v.content,
-        location,
-    })
 }
 
 /// Returns a `Drop` for every file that `changes` unlink.
@@ -243,4 +211,18 @@ pub(super) fn drops_for_unlinked(changes: &[RecordChange]) -> Vec<RecordChange> 
 pub(super) fn dots_of_name(i: &VolumeInode) -> Vec<FileDots> {
     let dots = |l: &VersionRef| (l.id, vec![l.content], vec![l.location]);
     i.shown.link_records.iter().map(dots).collect()
+}
+
+/// Returns whether an inode is a conflict copy with uncommitted writes.
+pub(super) fn is_dirty_copy(i: &VolumeInode) -> bool {
+    i.shown.role != EntryRole::Main && i.dirty.is_some()
+}
+
+/// Fails for a conflict copy with uncommitted writes. Such a copy can be removed, but not moved or
+/// linked: recovery would attribute the writes to the wrong file.
+pub(super) fn reject_dirty_conflict_copy(i: &VolumeInode) -> FsResult<()> {
+    if is_dirty_copy(i) {
+        return Err(busy());
+    }
+    Ok(())
 }

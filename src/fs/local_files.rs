@@ -6,9 +6,9 @@ use std::fs::{self, File, FileType, Permissions};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, CWD, FallocateFlags, SeekFrom, Timespec, Timestamps, UTIME_OMIT};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, Timespec, Timestamps, UTIME_OMIT};
 
-use super::{AllocateMode, FsResult, InodeStat, SeekTarget, SetAttr, VolumeFs, xattr};
+use super::{FsResult, InodeStat, SeekTarget, SetAttr, VolumeFs, xattr};
 use crate::model::record::model::FileKind;
 use crate::volume::blobs::read_at;
 use crate::volume::error::VolumeError;
@@ -152,17 +152,10 @@ impl VolumeFs {
     pub(super) fn local_allocate(
         &self,
         ino: InodeNumber,
-        mode: AllocateMode,
+        flags: FallocateFlags,
         at: u64,
         len: u64,
     ) -> FsResult<()> {
-        let flags = match mode {
-            AllocateMode::Grow => FallocateFlags::empty(),
-            AllocateMode::Keep => FallocateFlags::KEEP_SIZE,
-            AllocateMode::Punch => FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            AllocateMode::Zero => FallocateFlags::ZERO_RANGE,
-            AllocateMode::ZeroKeep => FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE,
-        };
         let file = self.volume.local().file(ino, true)?;
         rustix::fs::fallocate(&file, flags, at, len).map_err(local_error)?;
         self.announce_local_write(ino);
@@ -170,11 +163,8 @@ impl VolumeFs {
     }
 
     pub(super) fn local_seek(&self, ino: InodeNumber, what: SeekTarget, at: u64) -> FsResult<u64> {
-        let target = match what {
-            SeekTarget::Data => SeekFrom::Data(at),
-            SeekTarget::Hole => SeekFrom::Hole(at),
-        };
-        rustix::fs::seek(self.volume.local().file(ino, false)?, target).map_err(local_error)
+        let file = self.volume.local().file(ino, false)?;
+        rustix::fs::seek(file, what.starting_at(at)).map_err(local_error)
     }
 
     /// Makes the local entries of any directory durable.

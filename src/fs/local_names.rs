@@ -12,9 +12,10 @@ use std::os::unix::fs::DirEntryExt;
 
 use rustix::fs::RenameFlags;
 
-use super::dir::cookie;
 use super::local_files::{kind_of, to_inode_stat};
-use super::{CallerCredentials, FsResult, InodeStat, ReaddirEntry, VolumeFs, save};
+use super::{
+    CallerCredentials, FolderName, FsResult, InodeStat, ReaddirEntry, VolumeFs, save, stale_entry,
+};
 use crate::base::name::EntryName;
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
@@ -24,11 +25,6 @@ use crate::volume::local::save_names::companion_originals;
 use crate::volume::local::{
     LocalName, LocalParent, NewLocalEntry, is_local_inode, local_error, local_inode_number,
 };
-
-const SET_GROUP: u32 = 0o2000;
-
-/// A directory as the kernel knows it, and a name.
-pub(super) type FolderName<'a> = (InodeNumber, &'a EntryName);
 
 impl VolumeFs {
     /// Returns the stored directories that hold the local entries of a directory.
@@ -101,20 +97,17 @@ impl VolumeFs {
 
     /// Tells the mounts that a local name has changed.
     pub(super) fn announce_local_change(&self, at: FolderName<'_>, inodes: &[Option<InodeNumber>]) {
-        let (dir, name) = (at.0, at.1.clone());
-        let mut stale = vec![CacheInvalidation::Content { ino: dir }];
+        let mut stale = vec![CacheInvalidation::Content { ino: at.0 }];
         stale.extend((inodes.iter().flatten()).map(|&ino| CacheInvalidation::Attr { ino }));
-        stale.push(CacheInvalidation::Entry { dir, name });
+        stale.push(stale_entry(at));
         self.volume.invalidate_mounts(Some(self.mount), stale);
     }
 
     /// Makes this mount look again at a name that a local entry has left.
     fn reveal_hidden_entry(&self, at: FolderName<'_>) {
         if self.replicated_kind(at).is_ok_and(|kind| kind.is_some()) {
-            let (dir, name) = (at.0, at.1.clone());
-            let listing = CacheInvalidation::Content { ino: dir };
-            (self.volume)
-                .invalidate_mounts(None, vec![CacheInvalidation::Entry { dir, name }, listing]);
+            let stale = vec![stale_entry(at), CacheInvalidation::Content { ino: at.0 }];
+            self.volume.invalidate_mounts(None, stale);
         }
     }
 
@@ -144,12 +137,9 @@ impl VolumeFs {
             for entry in self.volume.local().read_dir(parent)?.into_iter().flatten() {
                 let entry = entry.map_err(local_error)?;
                 let name = EntryName::new(entry.file_name().as_bytes())?;
-                all.push(ReaddirEntry {
-                    cookie: cookie(&name),
-                    ino: local_inode_number(entry.ino()),
-                    kind: kind_of(entry.file_type().map_err(local_error)?, 0),
-                    name,
-                });
+                let kind = kind_of(entry.file_type().map_err(local_error)?, 0);
+                let ino = local_inode_number(entry.ino());
+                all.push(ReaddirEntry::new(ino, name, kind));
             }
         }
         if !all.is_empty() {
@@ -188,9 +178,9 @@ impl VolumeFs {
             open,
         };
         let parent = self.getattr(at.0)?;
-        if parent.attr.mode & SET_GROUP != 0 {
+        if parent.attr.mode & libc::S_ISGID != 0 {
             new.owner.1 = parent.gid;
-            new.mode |= if kind == FileKind::Dir { SET_GROUP } else { 0 };
+            new.mode |= if is_dir { libc::S_ISGID } else { 0 };
         }
         let stat = self.volume.local().create(&name, &new)?;
         self.announce_local_change(at, &[]);
@@ -232,11 +222,11 @@ impl VolumeFs {
     }
 
     /// Fails if the name is a replicated directory with local entries.
-    fn check_no_local_entries(&self, (dir, name): FolderName<'_>) -> FsResult<()> {
+    fn check_no_local_entries(&self, at: FolderName<'_>) -> FsResult<()> {
         if self.volume.local().is_empty() {
             return Ok(());
         }
-        let ino = self.volume.lock().child(self.volume.cx(), dir, name)?;
+        let ino = self.resolve(at)?;
         for parent in ino.map(|ino| self.local_parents(ino)).unwrap_or_default() {
             let listing = self.volume.local().read_dir(parent)?;
             if listing.is_some_and(|mut entries| entries.next().is_some()) {
@@ -287,7 +277,7 @@ impl VolumeFs {
         let inodes = local.rename(&source, &target, flags)?;
         // The local entry hides the replicated file already, so the rename is complete either way.
         if replaced.is_some()
-            && let Err(error) = self.table_remove(to.0, to.1.clone(), false)
+            && let Err(error) = self.table_remove(to, false)
         {
             tracing::warn!(%error, "cannot remove a file that a local file has replaced");
         }

@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use rustix::fs::RenameFlags;
 
-use super::local_names::FolderName;
-use super::{FsResult, VolumeFs, save};
+use super::errno::busy;
+use super::{FolderName, FsResult, VolumeFs, save, stale_entry};
 use crate::base::clock;
 use crate::base::name::EntryName;
 use crate::model::record::model::FileKind;
@@ -103,11 +103,8 @@ impl VolumeFs {
         self.announce_local_change(to, &[]);
         if moved.is_err() {
             // The names may have changed although the kernel hears of a failure.
-            let entry = |(dir, name): FolderName<'_>| CacheInvalidation::Entry {
-                dir,
-                name: name.clone(),
-            };
-            (self.volume).invalidate_mounts(None, vec![entry(from), entry(to)]);
+            let stale = vec![stale_entry(from), stale_entry(to)];
+            self.volume.invalidate_mounts(None, stale);
         }
         moved.map(|()| true)
     }
@@ -172,7 +169,7 @@ impl VolumeFs {
             self.volume.sweep_overlays();
             return Ok(());
         }
-        Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into())
+        Err(busy())
     }
 
     /// Gives the staged file its name, and deletes the replicated file. Returns `false`, without a
@@ -186,7 +183,7 @@ impl VolumeFs {
         flags: RenameFlags,
     ) -> FsResult<bool> {
         let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
-        if self.resolve_as_primary(&mut table, dir, name)? != Some(ino) {
+        if self.resolve_as_primary(&mut table, (dir, name))? != Some(ino) {
             return Err(VolumeError::Stale);
         }
         let inode = table.inode(ino)?;

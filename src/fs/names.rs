@@ -2,24 +2,21 @@
 
 use std::sync::MutexGuard;
 
-use super::{FsResult, VolumeFs, data, link, save};
+use super::patches::{FileDots, from_changes, mark_copy};
+use super::{FolderName, FsResult, VolumeFs, data, link, save, stale_entry};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::model::merge::intent;
-use crate::model::merge::intent::{EntryTarget, IntentContext};
+use crate::model::merge::intent::EntryTarget;
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
-use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::model::record::change::{PENDING_DOT, RecordChange};
 use crate::model::record::model::FileKind;
-use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
-
-/// A file id with content dots and location dots.
-pub(super) type FileDots = (FileId, Vec<Dot>, Vec<Dot>);
 
 /// How `rename` treats an existing destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,35 +52,23 @@ impl VolumeFs {
         self.check_name_writable(dir, &name)?;
         match self.local_remove((dir, &name), want_dir)? {
             true => Ok(()),
-            false => self.table_remove(dir, name, want_dir),
+            false => self.table_remove((dir, &name), want_dir),
         }
     }
 
     /// Removes a replicated entry.
-    pub(super) fn table_remove(
-        &self,
-        dir: InodeNumber,
-        name: EntryName,
-        want_dir: bool,
-    ) -> FsResult<()> {
-        let seen = self.resolve_ids(dir, &name)?;
-        if seen.is_none() {
-            return Err(VolumeError::NotFound);
-        }
-        let mut table = self.lock_for_name_change(|table| {
-            let ino = self.resolve_as_primary(table, dir, &name)?;
-            Ok(ino.into_iter().collect())
-        })?;
-        let ino = self.resolve_as_primary(&mut table, dir, &name)?;
-        let ino = ino.ok_or(VolumeError::NotFound)?;
-        if !is_same_file(&table, ino, seen) || is_unseen_version(&table, ino, seen) {
-            // A different file or version took the name during the wait. The caller's target is
-            // already gone.
+    pub(super) fn table_remove(&self, at: FolderName<'_>, want_dir: bool) -> FsResult<()> {
+        let seen = self.resolve(at)?.ok_or(VolumeError::NotFound)?;
+        let mut table = self.lock_names(&[at])?;
+        let ino = self.require_as_primary(&mut table, at)?;
+        let is_dir = table.inode(ino)?.kind == FileKind::Dir;
+        // Local writes keep the inode, so a different file or a remote version took the name during
+        // the wait, and the caller's target is already gone. A directory has no content to lose.
+        if ino != seen && !is_dir {
             drop(table);
-            self.invalidate_other_mounts(vec![CacheInvalidation::Entry { dir, name }]);
+            self.invalidate_other_mounts(vec![stale_entry(at)]);
             return Ok(());
         }
-        let is_dir = table.inode(ino)?.kind == FileKind::Dir;
         match (is_dir, want_dir) {
             (true, false) => return Err(VolumeError::IsDir),
             (false, true) => return Err(VolumeError::NotDir),
@@ -92,14 +77,9 @@ impl VolumeFs {
             }
             _ => {}
         }
-        let notice = self.remove_name(&mut table, ino, (dir, &name))?;
-        drop(table);
-        self.volume.wake();
-        let stale = [
-            CacheInvalidation::Entry { dir, name },
-            CacheInvalidation::Attr { ino },
-        ];
-        self.invalidate_other_mounts(stale.into_iter().chain(notice).collect());
+        let notice = self.remove_name(&mut table, ino, at)?;
+        let stale = [stale_entry(at), CacheInvalidation::Attr { ino }];
+        self.finish_change(table, stale.into_iter().chain(notice));
         Ok(())
     }
 
@@ -109,22 +89,16 @@ impl VolumeFs {
         &self,
         table: &mut InodeTable,
         ino: InodeNumber,
-        (dir, name): (InodeNumber, &EntryName),
+        (dir, name): FolderName<'_>,
     ) -> FsResult<Option<CacheInvalidation>> {
         let is_dir = table.inode(ino)?.kind == FileKind::Dir;
         let successor = link::successor_link(table, ino)?;
-        let mut changes = match &successor {
+        let changes = match &successor {
             Some(successor) => self.move_to_link_changes(table, ino, successor)?,
             None => self.drop_changes(table, ino)?,
         };
         let now = clock::now_ns();
-        let parent = table.inode(dir)?.id();
-        changes.push(RecordChange::Field {
-            id: parent,
-            field: Field::SetMtime(now),
-        });
-        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
-        let entry = self.volume.log(table, patches)?;
+        let entry = self.log_name_change(table, from_changes(changes), &[dir], now)?;
         let notice = self.name_notice(table, (dir, name), Some(ino), None);
         save::note_vacated_name(&self.volume, table, ino, (dir, name), None);
         table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
@@ -143,14 +117,34 @@ impl VolumeFs {
     pub(super) fn resolve_as_primary(
         &self,
         table: &mut InodeTable,
-        dir: InodeNumber,
-        name: &EntryName,
+        (dir, name): FolderName<'_>,
     ) -> FsResult<Option<InodeNumber>> {
         let ino = table.child(self.volume.cx(), dir, name)?;
         if let Some(ino) = ino {
             table.set_primary_name(ino, dir, name);
         }
         Ok(ino)
+    }
+
+    /// Like [`Self::resolve_as_primary`], for a name that must exist.
+    pub(super) fn require_as_primary(
+        &self,
+        table: &mut InodeTable,
+        at: FolderName<'_>,
+    ) -> FsResult<InodeNumber> {
+        let ino = self.resolve_as_primary(table, at)?;
+        ino.ok_or(VolumeError::NotFound)
+    }
+
+    /// Like [`Self::lock_for_name_change`], for the inodes at `names`.
+    pub(super) fn lock_names(
+        &self,
+        names: &[FolderName<'_>],
+    ) -> FsResult<MutexGuard<'_, InodeTable>> {
+        self.lock_for_name_change(|table| {
+            let inodes = names.iter().map(|at| self.resolve_as_primary(table, *at));
+            inodes.filter_map(Result::transpose).collect()
+        })
     }
 
     /// Returns the changes that remove an inode's primary name.
@@ -161,9 +155,7 @@ impl VolumeFs {
     ) -> FsResult<Vec<RecordChange>> {
         let i = table.inode(ino)?;
         if self.matches_view(table, ino)? {
-            let src = self.volume.source(&table.view);
-            let state = &table.view.state;
-            let mut out = intent::delete(IntentContext { src, state }, &i.shown)?;
+            let mut out = intent::delete(self.intent_context(table), &i.shown)?;
             // Drop the content explicitly with the last name, so recovery discards the content too.
             if i.kind != FileKind::Dir && !i.has_other_names() {
                 out.extend(link::drops_for_unlinked(&out));
@@ -198,11 +190,7 @@ impl VolumeFs {
                     prev: None,
                 });
             }
-            out.push(RecordChange::MarkCopy {
-                id: v.id,
-                content: v.content,
-                location: if stays { PENDING_DOT } else { v.location },
-            });
+            out.push(mark_copy(&v, if stays { PENDING_DOT } else { v.location }));
         }
         Ok(out)
     }
@@ -218,23 +206,25 @@ impl VolumeFs {
             let mut table = self.lock_as_sole_writer(&select_inodes)?;
             let mut inos = select_inodes(&mut table)?;
             let mut all = true;
+            // The inodes with uncommitted writes to the conflict copies of the selected names.
             let mut copies = Vec::new();
             for ino in &inos {
                 // An operation on a conflict copy may move the content to a different file id.
-                let waits = is_dirty_copy(table.inode(*ino)?);
+                let waits = link::is_dirty_copy(table.inode(*ino)?);
                 let uncontested = self.is_uncontested(&table, *ino)?;
                 let plain = uncontested || self.matches_view(&table, *ino)?;
                 all = all && plain && !waits;
                 if !uncontested {
-                    copies.extend(self.conflict_copy_writers(&table, *ino)?);
+                    let versions = self.conflict_copies(&table, table.inode(*ino)?)?;
+                    let writers = versions.iter().filter_map(|v| table.writer_of(v.id));
+                    copies.extend(writers.filter(|writer| writer != ino));
                 }
             }
             // An operation on the main name may also reference the versions of the conflict copies.
-            all = all && copies.is_empty();
-            inos.extend(copies);
-            if all {
+            if all && copies.is_empty() {
                 return Ok(table);
             }
+            inos.extend(copies);
             if n > 0 {
                 // The first commit was not enough: the changes are held back together with a
                 // different dirty file.
@@ -251,18 +241,6 @@ impl VolumeFs {
         }
         // The commit failed or the file keeps changing. Fall back to the versions in the inode.
         self.lock_as_sole_writer(select_inodes)
-    }
-
-    /// Returns the inodes with uncommitted writes to files that have conflict copies at an inode's
-    /// name.
-    fn conflict_copy_writers(
-        &self,
-        table: &InodeTable,
-        ino: InodeNumber,
-    ) -> FsResult<Vec<InodeNumber>> {
-        let copies = self.conflict_copies(table, table.inode(ino)?)?;
-        let writers = copies.iter().filter_map(|v| table.writer_of(v.id));
-        Ok(writers.filter(|w| *w != ino).collect())
     }
 
     /// Returns whether an inode's file has a single version and no conflict copy.
@@ -375,65 +353,48 @@ impl VolumeFs {
     pub(super) fn names_changed(
         &self,
         mut table: MutexGuard<'_, InodeTable>,
-        names: [(InodeNumber, EntryName); 2],
+        names: [FolderName<'_>; 2],
         notices: [Option<CacheInvalidation>; 2],
         now: i64,
         is_outdated: bool,
     ) {
-        for (dir, _) in &names {
-            table.touch_dir(*dir, now);
+        for (dir, _) in names {
+            table.touch_dir(dir, now);
         }
         drop(table);
         self.volume.wake();
-        let entry = |(dir, name)| CacheInvalidation::Entry { dir, name };
+        let entries = names.map(stale_entry);
         if is_outdated {
-            let entries = names.clone().map(entry).to_vec();
-            self.volume.invalidate_mounts(None, entries);
+            self.volume.invalidate_mounts(None, entries.to_vec());
         }
-        let notices = notices.into_iter().flatten();
-        self.invalidate_other_mounts(notices.chain(names.map(entry)).collect());
+        self.invalidate_other_mounts(notices.into_iter().flatten().chain(entries).collect());
     }
 
-    /// Returns the inode number and file id for a name.
-    pub(super) fn resolve_ids(
-        &self,
-        dir: InodeNumber,
-        name: &EntryName,
-    ) -> FsResult<Option<(InodeNumber, FileId)>> {
-        let mut table = self.volume.lock();
-        let ino = table.child(self.volume.cx(), dir, name)?;
-        ino.map_or(Ok(None), |i| Ok(Some((i, table.inode(i)?.id()))))
+    /// Returns the inode at a name.
+    pub(super) fn resolve(&self, (dir, name): FolderName<'_>) -> FsResult<Option<InodeNumber>> {
+        self.volume.lock().child(self.volume.cx(), dir, name)
     }
 
+    /// Returns the changes that move an inode to a new name, where it replaces `target`.
     pub(super) fn move_changes(
         &self,
         table: &mut InodeTable,
         (ino, target): (InodeNumber, Option<InodeNumber>),
-        (to, new): (InodeNumber, &EntryName),
+        (to, new): FolderName<'_>,
     ) -> FsResult<Vec<RecordChange>> {
-        reject_dirty_conflict_copy(table.inode(ino)?)?;
+        link::reject_dirty_conflict_copy(table.inode(ino)?)?;
         let fresh = table.allocate_file_id();
         let dirs = table.inode(to)?.shown.dirs.clone();
         let known = self.matches_view(table, ino)?;
         if known && target.map_or(Ok(true), |t| self.matches_view(table, t))? {
-            let src = self.volume.source(&table.view);
-            let state = &table.view.state;
             let place = EntryTarget {
                 dirs: &dirs,
                 name: new,
             };
-            let replaced = match target {
-                Some(t) => Some(&table.inode(t)?.shown),
-                None => None,
-            };
-            let shown = &table.inode(ino)?.shown;
-            return Ok(intent::rename(
-                IntentContext { src, state },
-                shown,
-                place,
-                replaced,
-                fresh,
-            )?);
+            let replaced = target.map(|t| table.inode(t)).transpose()?;
+            let replaced = replaced.map(|it| &it.shown);
+            let (context, shown) = (self.intent_context(table), &table.inode(ino)?.shown);
+            return Ok(intent::rename(context, shown, place, replaced, fresh)?);
         }
         let mut out = Vec::new();
         if let Some(t) = target {
@@ -459,38 +420,10 @@ impl VolumeFs {
         for v in copies {
             // Conflict copies of the same file follow the rename.
             let goes = ids.contains(&v.id);
-            out.push(RecordChange::MarkCopy {
-                id: v.id,
-                content: v.content,
-                location: if goes { PENDING_DOT } else { v.location },
-            });
+            out.push(mark_copy(&v, if goes { PENDING_DOT } else { v.location }));
         }
         Ok(out)
     }
-}
-
-/// Returns whether a name still refers to the same file as `before`. Always true for a directory,
-/// which has no content to lose.
-pub(super) fn is_same_file(
-    table: &InodeTable,
-    ino: InodeNumber,
-    before: Option<(InodeNumber, FileId)>,
-) -> bool {
-    let same = |i: &VolumeInode| before.is_some_and(|(b, id)| b == ino || id == i.id());
-    let now = table.inode(ino);
-    now.is_ok_and(|i| i.kind == FileKind::Dir || same(i))
-}
-
-/// Returns whether an unseen version of the same file took the name. Local writes keep the inode,
-/// so a new inode means a remote version.
-pub(super) fn is_unseen_version(
-    table: &InodeTable,
-    ino: InodeNumber,
-    before: Option<(InodeNumber, FileId)>,
-) -> bool {
-    let now = table.inode(ino);
-    let same = |i: &VolumeInode| before.is_some_and(|(b, id)| b != ino && id == i.id());
-    now.is_ok_and(|i| i.kind != FileKind::Dir && same(i))
 }
 
 /// Returns the new file id if the changes split the moved entry off as a separate file.
@@ -499,19 +432,6 @@ pub(super) fn created_file_id(changes: &[RecordChange]) -> Option<FileId> {
         RecordChange::Create { id, .. } => Some(*id),
         _ => None,
     })
-}
-
-fn is_dirty_copy(i: &VolumeInode) -> bool {
-    i.shown.role != EntryRole::Main && i.dirty.is_some()
-}
-
-/// Fails for a conflict copy with uncommitted writes. Such a copy can be removed, but not moved or
-/// linked: recovery would attribute the writes to the wrong file.
-pub(super) fn reject_dirty_conflict_copy(i: &VolumeInode) -> FsResult<()> {
-    if is_dirty_copy(i) {
-        return Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into());
-    }
-    Ok(())
 }
 
 /// Returns whether `dir` is `top` or a descendant of `top`.

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::data::mark_flushed;
+use super::data::{PreparedOverlay, mark_flushed};
 use super::{FsResult, VolumeFs, xattr};
 use crate::base::descriptors;
-use crate::base::id::Oid;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::model::record::model::FileKind;
 use crate::volume::Volume;
@@ -50,32 +49,13 @@ pub struct OpenAccess {
 }
 
 impl VolumeFs {
-    /// Opens a file without passthrough.
-    ///
-    /// # Errors
-    /// Fails with `IsDir` or `ReadOnly`, or for a stale inode.
-    pub fn open(&self, ino: InodeNumber, write: bool, truncate: bool) -> FsResult<OpenMode> {
-        let access = OpenAccess {
-            write,
-            ..OpenAccess::default()
-        };
-        let opened = self.open_with_access(ino, access)?;
-        if truncate && write {
-            let done = self
-                .lock_for_truncate(ino)
-                .and_then(|(mut table, prepared)| self.resize(&mut table, ino, 0, prepared));
-            if let Err(e) = done {
-                self.release(ino, write);
-                return Err(e);
-            }
-        }
-        Ok(opened)
-    }
-
     /// Implements [`VolumeFs::open_with_access`] for the inode table.
-    pub(super) fn table_open(&self, ino: InodeNumber, access: OpenAccess) -> FsResult<OpenMode> {
-        let mut access = access;
-        let mut ready = PreparedOpen::default();
+    pub(super) fn table_open(
+        &self,
+        ino: InodeNumber,
+        mut access: OpenAccess,
+    ) -> FsResult<OpenMode> {
+        let mut ready = PreparedOverlay::default();
         loop {
             let mut table = self.volume.lock();
             if access.write && table.awaits_commit(ino) {
@@ -115,7 +95,8 @@ impl VolumeFs {
                         false => OpenMode::Passthrough(s),
                     });
                 }
-                OpenStrategy::Prepare(data) => {
+                OpenStrategy::Prepare => {
+                    let data = i.data.clone();
                     // The kernel answers EIO if one inode is opened in two ways.
                     let has_no_fallback = i.passthrough.is_some() && i.opens > 0;
                     drop(table);
@@ -124,7 +105,7 @@ impl VolumeFs {
                         continue;
                     }
                     // Fall back to I/O through the daemon, for example on a full disk.
-                    if let Err(e) = self.prepare_passthrough(&data, access.write, &mut ready) {
+                    if let Err(e) = self.prepare_passthrough(data, access.write, &mut ready) {
                         if has_no_fallback || matches!(e, VolumeError::Interrupted) {
                             return Err(e);
                         }
@@ -173,28 +154,29 @@ impl VolumeFs {
         &self,
         i: &VolumeInode,
         access: OpenAccess,
-        ready: &PreparedOpen,
+        ready: &PreparedOverlay,
     ) -> OpenStrategy {
         let is_open = i.opens > 0;
         // A write must clear set-id bits and capabilities, so the daemon has to see the write.
         let passthrough = access.passthrough && !(access.write && xattr::is_privileged(i));
         let plain = i.kind == FileKind::File && !(i.removed && i.passthrough.is_none());
-        match (&i.data, &i.passthrough) {
-            (InodeContent::Overlay(s), Some(d)) if access.passthrough => {
-                let waits = s.is_frozen() || !(d.writable || ready.is_synced(s));
-                if access.write && waits {
-                    return OpenStrategy::Prepare(i.data.clone());
-                }
-                OpenStrategy::Passthrough(s.clone())
+        let use_overlay = |s: &Arc<OverlayFile>, is_bound: bool| {
+            let is_ready = !access.write || !s.is_frozen() && (is_bound || ready.is_synced(s));
+            match is_ready {
+                true => OpenStrategy::Passthrough(s.clone()),
+                false => OpenStrategy::Prepare,
             }
+        };
+        let use_copy = |copy: Option<&Arc<OverlayFile>>, is_worthwhile: bool| match copy {
+            Some(s) => OpenStrategy::Passthrough(s.clone()),
+            None if is_worthwhile => OpenStrategy::Prepare,
+            None => OpenStrategy::Cached,
+        };
+        match (&i.data, &i.passthrough) {
+            (InodeContent::Overlay(s), Some(d)) if access.passthrough => use_overlay(s, d.writable),
             (_, Some(_)) => OpenStrategy::Cached,
             _ if is_open || !plain || !passthrough => OpenStrategy::Cached,
-            (InodeContent::Overlay(s), None) => {
-                if access.write && (s.is_frozen() || !ready.is_synced(s)) {
-                    return OpenStrategy::Prepare(i.data.clone());
-                }
-                OpenStrategy::Passthrough(s.clone())
-            }
+            (InodeContent::Overlay(s), None) => use_overlay(s, false),
             (InodeContent::Blob { id, len, chunked }, None) => {
                 let large = match access.write {
                     true => *len > SMALL_FILE_BYTES_MAX,
@@ -205,24 +187,14 @@ impl VolumeFs {
                     true => !access.write && descriptors::may_pin(),
                     false => self.volume.has_cache_file(id),
                 };
-                let cheap = access.keeps_content || is_there;
-                match ready
-                    .overlay_for_blob(id)
-                    .filter(|s| !(access.write && s.is_frozen()))
-                {
-                    Some(s) => OpenStrategy::Passthrough(s),
-                    None if large && cheap => OpenStrategy::Prepare(i.data.clone()),
-                    None => OpenStrategy::Cached,
-                }
+                let copy = ready.copy_of(&i.data);
+                let copy = copy.filter(|s| !(access.write && s.is_frozen()));
+                use_copy(copy, large && (access.keeps_content || is_there))
             }
             // The content is a merge result that is not in the store.
             (InodeContent::Memory(m), None) if access.write && i.dirty.is_none() && !i.is_new => {
                 let large = m.len() as u64 > SMALL_FILE_BYTES_MAX;
-                match ready.copy_of(m) {
-                    Some(s) => OpenStrategy::Passthrough(s),
-                    None if large && access.keeps_content => OpenStrategy::Prepare(i.data.clone()),
-                    None => OpenStrategy::Cached,
-                }
+                use_copy(ready.copy_of(&i.data), large && access.keeps_content)
             }
             _ => OpenStrategy::Cached,
         }
@@ -232,42 +204,33 @@ impl VolumeFs {
     /// lock.
     fn prepare_passthrough(
         &self,
-        data: &InodeContent,
+        data: InodeContent,
         write: bool,
-        ready: &mut PreparedOpen,
+        ready: &mut PreparedOverlay,
     ) -> FsResult<()> {
-        let s = match data {
+        let s = match &data {
             InodeContent::Overlay(s) => {
                 if write && s.is_frozen() {
                     self.volume.thaw_overlay(s)?;
                 }
                 s.clone()
             }
-            InodeContent::Blob { id, chunked, .. } if *chunked => {
-                let s = match write {
-                    true => self.volume.copy_to_overlay(data)?,
-                    false => {
-                        let found = self.volume.claim_container(id)?;
-                        found.ok_or(VolumeError::Unsupported(
-                            "passthrough on a container that is incomplete or in use",
-                        ))?
-                    }
-                };
-                ready.taken = Some((*id, s.clone()));
-                s
+            InodeContent::Blob { id, chunked, .. } if !chunked => {
+                self.volume.move_cache_to_overlay(id)?
             }
-            InodeContent::Blob { id, .. } => {
-                let s = self.volume.move_cache_to_overlay(id)?;
-                ready.taken = Some((*id, s.clone()));
-                s
+            InodeContent::Blob { id, .. } if !write => {
+                let why = "passthrough on a container that is incomplete or in use";
+                let found = self.volume.claim_container(id)?;
+                found.ok_or(VolumeError::Unsupported(why))?
             }
-            InodeContent::Memory(m) => {
-                let s = self.volume.copy_to_overlay(data)?;
-                ready.copied = Some((m.clone(), s.clone()));
-                s
+            InodeContent::Blob { .. } | InodeContent::Memory(_) => {
+                self.volume.copy_to_overlay(&data)?
             }
             InodeContent::None | InodeContent::Preview(_) => return Ok(()),
         };
+        if !matches!(data, InodeContent::Overlay(_)) {
+            ready.copy = Some((data, s.clone()));
+        }
         if write {
             self.volume.sync_overlay(&s)?;
             ready.synced = Some(s);
@@ -301,8 +264,7 @@ impl VolumeFs {
     /// Whether a write needs a copy of a large file first.
     #[must_use]
     pub fn is_chunked(&self, ino: InodeNumber) -> bool {
-        let table = self.volume.lock();
-        (table.inodes.get(&ino)).is_some_and(|i| i.data.manifest().is_some())
+        self.test_inode(ino, |i| i.data.manifest().is_some())
     }
 
     /// Whether a program may have the file open for writing through passthrough.
@@ -311,15 +273,6 @@ impl VolumeFs {
         let table = self.volume.lock();
         self.is_local(ino)
             || (table.inodes.get(&ino)).is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
-    }
-
-    /// Returns whether the inode is in passthrough mode.
-    pub(super) fn is_passthrough(&self, ino: InodeNumber) -> bool {
-        let table = self.volume.lock();
-        table
-            .inodes
-            .get(&ino)
-            .is_some_and(|i| i.passthrough.is_some())
     }
 
     /// Closes a handle after the last descriptor referring to the handle is gone.
@@ -364,33 +317,6 @@ fn count_open(i: &mut VolumeInode, write: bool) {
     i.writers += u32::from(write);
 }
 
-/// Results of the slow steps done outside the table lock before a passthrough open.
-#[derive(Debug, Default)]
-struct PreparedOpen {
-    /// A blob id and an overlay file with the blob's content.
-    taken: Option<(Oid, Arc<OverlayFile>)>,
-    /// A buffer and an overlay file with the buffer's content.
-    copied: Option<(Arc<Vec<u8>>, Arc<OverlayFile>)>,
-    /// An overlay file that has been synced.
-    synced: Option<Arc<OverlayFile>>,
-}
-
-impl PreparedOpen {
-    fn overlay_for_blob(&self, id: &Oid) -> Option<Arc<OverlayFile>> {
-        let (of, s) = self.taken.as_ref()?;
-        (of == id).then(|| s.clone())
-    }
-
-    fn copy_of(&self, bytes: &Arc<Vec<u8>>) -> Option<Arc<OverlayFile>> {
-        let (of, s) = self.copied.as_ref()?;
-        Arc::ptr_eq(of, bytes).then(|| s.clone())
-    }
-
-    fn is_synced(&self, s: &Arc<OverlayFile>) -> bool {
-        self.synced.as_ref().is_some_and(|m| Arc::ptr_eq(m, s))
-    }
-}
-
 #[derive(Debug)]
 enum OpenStrategy {
     /// Serve I/O through the daemon.
@@ -398,5 +324,5 @@ enum OpenStrategy {
     /// Use passthrough on the overlay file.
     Passthrough(Arc<OverlayFile>),
     /// Create or sync an overlay file, then decide again.
-    Prepare(InodeContent),
+    Prepare,
 }

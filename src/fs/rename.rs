@@ -6,21 +6,22 @@
 use rustix::fs::RenameFlags;
 
 use super::local_save::RULE_FILES;
-use super::names::{RenameMode, created_file_id, is_inside, is_same_file, is_unseen_version};
-use super::{FsResult, VolumeFs, save};
+use super::names::{RenameMode, created_file_id, is_inside};
+use super::patches::from_changes;
+use super::{FolderName, FsResult, VolumeFs, save};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::model::merge::visible::VisibleEntry;
-use crate::model::record::change::{MetadataUpdate as Field, RecordChange};
 use crate::model::record::model::FileKind;
 use crate::storage::journal::JournalPatch;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{ChildEntry, InodeNumber};
+use crate::volume::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::volume::inode_table::InodeTable;
 
 /// What the new name showed when the request arrived, before any wait for a commit.
+#[derive(Default)]
 struct TargetAtRequest {
     file: Option<(InodeNumber, FileId)>,
     /// Set only if another inode of that file has uncommitted content.
@@ -29,8 +30,8 @@ struct TargetAtRequest {
 
 /// The names and inodes of one rename.
 struct RenameOperands<'a> {
-    from: (InodeNumber, &'a EntryName),
-    to: (InodeNumber, &'a EntryName),
+    from: FolderName<'a>,
+    to: FolderName<'a>,
     moved: InodeNumber,
     /// The inode that loses the new name.
     target: Option<InodeNumber>,
@@ -61,55 +62,43 @@ impl VolumeFs {
         mode: RenameMode,
     ) -> FsResult<()> {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
-        self.check_name_writable(from, &old)?;
-        self.check_name_writable(to, &new)?;
+        let (from, to) = ((from, &old), (to, &new));
+        self.check_name_writable(from.0, from.1)?;
+        self.check_name_writable(to.0, to.1)?;
         let flags = match mode {
             RenameMode::Replace => RenameFlags::empty(),
             RenameMode::NoReplace => RenameFlags::NOREPLACE,
         };
-        if self.local_rename((from, &old), (to, &new), flags)? {
+        if self.local_rename(from, to, flags)? {
             return Ok(());
         }
-        let seen = self.target_at_request(to, &new)?;
-        let source = self.resolve_ids(from, &old)?.map(|(ino, _)| ino);
-        let mut table = self.lock_for_name_change(|table| {
-            let both = [
-                self.resolve_as_primary(table, to, &new)?,
-                self.resolve_as_primary(table, from, &old)?,
-            ];
-            Ok(both.into_iter().flatten().collect())
-        })?;
-        let op = self.find_operands(&mut table, (from, &old), (to, &new), mode, &seen)?;
+        let seen = self.target_at_request(to)?;
+        let source = self.resolve(from)?;
+        let mut table = self.lock_names(&[to, from])?;
+        let op = self.find_operands(&mut table, from, to, mode, &seen)?;
         if op.target == Some(op.moved) {
             return Ok(());
         }
         self.check_rename(&table, &op, mode)?;
         let now = clock::now_ns();
-        let (effect, mut patches) = self.plan_rename(&mut table, &op, seen)?;
-        for dir in std::iter::once(from).chain((to != from).then_some(to)) {
-            patches.push(JournalPatch::Meta(RecordChange::Field {
-                id: table.inode(dir)?.id(),
-                field: Field::SetMtime(now),
-            }));
-        }
-        let entry = self.volume.log(&mut table, patches)?;
+        let (effect, patches) = self.plan_rename(&mut table, &op, seen)?;
+        let mut dirs = vec![from.0, to.0];
+        dirs.dedup();
+        let entry = self.log_name_change(&mut table, patches, &dirs, now)?;
         let notices = [
             self.name_notice(&table, op.from, Some(op.moved), None),
             self.name_notice(&table, op.to, op.target, Some(op.moved)),
         ];
         self.apply_rename(&mut table, &op, effect, entry, now)?;
         let is_outdated = source != Some(op.moved);
-        self.names_changed(table, [(from, old), (to, new)], notices, now, is_outdated);
+        self.names_changed(table, [from, to], notices, now, is_outdated);
         Ok(())
     }
 
-    fn target_at_request(&self, dir: InodeNumber, name: &EntryName) -> FsResult<TargetAtRequest> {
+    fn target_at_request(&self, (dir, name): FolderName<'_>) -> FsResult<TargetAtRequest> {
         let mut table = self.volume.lock();
         let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
-            return Ok(TargetAtRequest {
-                file: None,
-                shown: None,
-            });
+            return Ok(TargetAtRequest::default());
         };
         let inode = table.inode(ino)?;
         let has_other_writer =
@@ -123,25 +112,25 @@ impl VolumeFs {
     fn find_operands<'a>(
         &self,
         table: &mut InodeTable,
-        from: (InodeNumber, &'a EntryName),
-        to: (InodeNumber, &'a EntryName),
+        from: FolderName<'a>,
+        to: FolderName<'a>,
         mode: RenameMode,
         seen: &TargetAtRequest,
     ) -> FsResult<RenameOperands<'a>> {
-        let target = self.resolve_as_primary(table, to.0, to.1)?;
-        let moved = self
-            .resolve_as_primary(table, from.0, from.1)?
-            .ok_or(VolumeError::NotFound)?;
+        let target = self.resolve_as_primary(table, to)?;
+        let moved = self.require_as_primary(table, from)?;
         if table.inode(to.0)?.removed {
             return Err(VolumeError::NotFound);
         }
-        let is_unseen = |t: InodeNumber| {
-            !is_same_file(table, t, seen.file)
-                || (is_unseen_version(table, t, seen.file)
-                    && !save::is_editor_save(table, moved, t))
+        // Local writes keep the inode, so a new inode means another file or a remote version. A
+        // directory has no content to lose, and a save is merged with a remote version.
+        let is_unseen = |t: &VolumeInode| {
+            let is_saved_over = |id| id == t.id() && save::is_editor_save(table, moved, t.ino);
+            t.kind != FileKind::Dir
+                && (seen.file).is_none_or(|(ino, id)| ino != t.ino && !is_saved_over(id))
         };
-        let latecomer =
-            target.filter(|t| mode == RenameMode::Replace && *t != moved && is_unseen(*t));
+        let replaced = target.filter(|t| mode == RenameMode::Replace && *t != moved);
+        let latecomer = replaced.filter(|t| table.inodes.get(t).is_none_or(is_unseen));
         Ok(RenameOperands {
             from,
             to,
@@ -183,16 +172,11 @@ impl VolumeFs {
         op: &RenameOperands<'_>,
         seen: TargetAtRequest,
     ) -> FsResult<(RenameEffect, Vec<JournalPatch>)> {
-        let Some(file) = op
-            .target
-            .filter(|t| save::is_editor_save(table, op.moved, *t))
-        else {
+        let is_save = |t: &InodeNumber| save::is_editor_save(table, op.moved, *t);
+        let Some(file) = op.target.filter(is_save) else {
             let changes = self.move_changes(table, (op.moved, op.target), op.to)?;
             let new_id = created_file_id(&changes);
-            return Ok((
-                RenameEffect::Move { new_id },
-                changes.into_iter().map(JournalPatch::Meta).collect(),
-            ));
+            return Ok((RenameEffect::Move { new_id }, from_changes(changes)));
         };
         let over = Box::new(version_saved_over(table, file, op.to, seen)?);
         let mut patches = self.save_patches(table, op.moved, (file, &over))?;
@@ -250,17 +234,14 @@ impl VolumeFs {
 fn version_saved_over(
     table: &mut InodeTable,
     file: InodeNumber,
-    (dir, name): (InodeNumber, &EntryName),
+    (dir, name): FolderName<'_>,
     seen: TargetAtRequest,
 ) -> FsResult<VisibleEntry> {
     let now = &table.inode(file)?.shown;
-    let earlier_inode = seen
-        .file
-        .filter(|(before, _)| *before != file)
-        .and_then(|(before, _)| table.inodes.get(&before));
-    let earlier = seen
-        .shown
-        .or_else(|| earlier_inode.map(|i| i.shown.clone()));
+    let earlier = seen.shown.or_else(|| {
+        let (before, _) = seen.file.filter(|(before, _)| *before != file)?;
+        Some(table.inodes.get(&before)?.shown.clone())
+    });
     match earlier.filter(|e| e.id() == now.id() && e.versions != now.versions) {
         Some(over) => {
             table.stale.insert((dir, name.clone()));

@@ -102,7 +102,9 @@ impl VolumeFs {
     pub fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
         match self.route(dir) {
             Virtual(tree) => tree.lookup(dir, name),
-            Table if snapshot_dir::is_snapshot_dir_name(dir, name) => self.snapshot_dir.top(),
+            Table if snapshot_dir::is_snapshot_dir_name(dir, name) => {
+                self.snapshot_dir.getattr(snapshot_dir::TOP).map(Some)
+            }
             Local => self.local_lookup(dir, name),
             Table => match self.local_lookup(dir, name)? {
                 None => self.table_lookup(dir, name),
@@ -111,10 +113,11 @@ impl VolumeFs {
         }
     }
 
-    /// Returns whether the kernel may cache a directory's entries until invalidated.
+    /// Returns whether the kernel may cache a directory's entries until invalidated. Snapshots are
+    /// immutable, but a relative name such as `at/10min` resolves differently over time.
     #[must_use]
     pub fn may_cache_entries(&self, dir: InodeNumber) -> bool {
-        snapshot_dir::SnapshotDir::may_cache_entries(dir)
+        dir != snapshot_dir::AT
     }
 
     /// Drops `n` kernel references to an inode.
@@ -171,13 +174,10 @@ impl VolumeFs {
             Virtual(tree) => tree.parent(dir),
             Local => match self.volume.local().parent_of(dir) {
                 Some(LocalParent::Local(parent)) => Ok(parent),
-                Some(LocalParent::Replicated(id)) => self
-                    .volume
-                    .lock()
-                    .by_id
-                    .get(&id)
-                    .copied()
-                    .ok_or(VolumeError::Stale),
+                Some(LocalParent::Replicated(id)) => {
+                    let parent = self.volume.lock().by_id.get(&id).copied();
+                    parent.ok_or(VolumeError::Stale)
+                }
                 None => Err(VolumeError::Stale),
             },
             Table => self.table_parent(dir),
@@ -193,18 +193,14 @@ impl VolumeFs {
             self.check_inode_writable(ino)?;
         }
         self.with_rerouting(ino, || match self.route(ino) {
-            Virtual(tree) => Ok(tree
-                .open(ino)?
-                .map_or(OpenMode::Cached, OpenMode::Generated)),
+            Virtual(tree) => tree.open(ino),
             // An earlier handle may have written past the page cache.
-            Local => self
-                .open_local(ino, access.write)
-                .map(|_| OpenMode::DropCache),
+            Local => (self.open_local(ino, access.write)).map(|_| OpenMode::DropCache),
             Table => self.table_open(ino, access),
         })
     }
 
-    /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open`].
+    /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open_with_access`].
     pub fn release_handle(&self, ino: InodeNumber, handle: u64, write: bool) {
         match self.route(ino) {
             Virtual(tree) => tree.release(ino, handle),
@@ -213,7 +209,7 @@ impl VolumeFs {
         }
     }
 
-    /// Like [`VolumeFs::read`], using a handle from [`VolumeFs::open`].
+    /// Like [`VolumeFs::read`], using a handle from [`VolumeFs::open_with_access`].
     ///
     /// # Errors
     /// See [`VolumeFs::read`].
@@ -250,11 +246,7 @@ impl VolumeFs {
         self.with_rerouting(ino, || match self.route(ino) {
             Virtual(_) => Ok(()),
             // The journal may hold the creation of the directory above the file.
-            Local => self
-                .volume
-                .local()
-                .sync_file(ino)
-                .and_then(|()| self.fsync_dir()),
+            Local => (self.volume.local().sync_file(ino)).and_then(|()| self.fsync_dir()),
             // Writes with passthrough cannot be refused, so the check follows the sync.
             Table => (self.table_fsync(ino)).and_then(|()| self.volume.check_not_sealed()),
         })

@@ -11,7 +11,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{FsResult, VolumeFs};
+use super::patches::{from_changes, initial_fields, pending_version, replace_content, set_fields};
+use super::{FolderName, FsResult, VolumeFs};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
@@ -19,13 +20,13 @@ use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::model::merge::intent;
 use crate::model::merge::similarity::is_text;
-use crate::model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::model::merge::visible::{EntryRole, VisibleEntry};
 use crate::model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use crate::model::record::model::FileKind;
 use crate::storage::journal::JournalPatch;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{DirtyState, InodeAttr, InodeContent, InodeNumber, VolumeInode};
+use crate::volume::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{InodeTable, VacatedName, null_oid};
 use crate::volume::overlay_file::OverlayFile;
 
@@ -48,16 +49,12 @@ pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
     };
     let (prefix, rest) = to.split_at(start);
     let suffix = rest.strip_prefix(name).unwrap_or(rest);
-    let is_backup_word = |word: &[u8]| {
-        BACKUP_WORDS
-            .iter()
-            .any(|w| word.eq_ignore_ascii_case(w.as_bytes()))
-    };
+    let is_backup_word =
+        |word: &[u8]| (BACKUP_WORDS.iter()).any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
+    let mut words = suffix.split(|byte| !byte.is_ascii_alphabetic());
     matches!(prefix.first(), Some(b'.' | b'#' | b'~'))
         || suffix.contains(&b'~')
-        || suffix
-            .split(|byte| !byte.is_ascii_alphabetic())
-            .any(is_backup_word)
+        || words.any(is_backup_word)
 }
 
 pub(super) fn is_plain(i: &VolumeInode) -> bool {
@@ -97,8 +94,7 @@ impl VolumeFs {
     ) -> FsResult<Vec<JournalPatch>> {
         let (n, o) = (table.inode(new)?, table.inode(old)?);
         let id = o.id();
-        let ended = self.drop_changes(table, new)?;
-        let mut patches: Vec<JournalPatch> = ended.into_iter().map(JournalPatch::Meta).collect();
+        let mut patches = from_changes(self.drop_changes(table, new)?);
         let mtime = n.attr.mtime;
         let open = |kind, blob| JournalPatch::Open {
             id,
@@ -135,36 +131,18 @@ impl VolumeFs {
             },
             InodeContent::Memory(bytes) => {
                 patches.push(open(o.kind, null_oid()));
-                patches.push(JournalPatch::Size { id, len: 0, mtime });
-                let data = bytes.as_ref().clone();
-                let at = 0;
-                patches.push(JournalPatch::Bytes {
-                    id,
-                    at,
-                    data,
-                    mtime,
-                });
+                patches.extend(replace_content(id, bytes, mtime));
             }
         }
-        let mut fields = self.changed_fields(o.attr, n.attr);
+        let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
+        let changed = |old: Option<u32>, new: Option<u32>, default| {
+            Some(new.unwrap_or(default)).filter(|new| *new != old.unwrap_or(default))
+        };
+        fields.extend(changed(o.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields.extend(changed(o.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
         fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
-        patches.extend(fields.into_iter().map(|field| {
-            let field = RecordChange::Field { id, field };
-            JournalPatch::Meta(field)
-        }));
+        patches.extend(set_fields(id, fields));
         Ok(patches)
-    }
-
-    /// Returns the field changes that turn the attributes `old` into `new`.
-    fn changed_fields(&self, old: InodeAttr, new: InodeAttr) -> Vec<Field> {
-        let mut out = vec![Field::SetMode(new.mode), Field::SetMtime(new.mtime)];
-        if old.uid.unwrap_or(self.owner.uid) != new.uid.unwrap_or(self.owner.uid) {
-            out.push(Field::SetUid(new.uid.unwrap_or(self.owner.uid)));
-        }
-        if old.gid.unwrap_or(self.owner.gid) != new.gid.unwrap_or(self.owner.gid) {
-            out.push(Field::SetGid(new.gid.unwrap_or(self.owner.gid)));
-        }
-        out
     }
 }
 
@@ -182,7 +160,7 @@ pub(super) fn take_over(
     let taken = table.last_taken_entry;
     let i = table.inode_mut(new)?;
     let was = i.id();
-    let dirty = i.dirty;
+    let dirty = i.dirty.unwrap_or_else(|| DirtyState::new(taken));
     i.previous_versions = before;
     let xattrs = std::mem::take(&mut i.shown.xattrs);
     i.shown = shown;
@@ -191,10 +169,8 @@ pub(super) fn take_over(
     i.is_new = false;
     i.attr.ctime = now;
     i.dirty = Some(DirtyState {
-        flushed: i.writers == 0 || dirty.is_some_and(|d| d.flushed),
-        ..dirty
-            .unwrap_or_else(|| DirtyState::new(taken))
-            .after_write()
+        flushed: i.writers == 0 || dirty.flushed,
+        ..dirty.after_write()
     });
     table.dirty.insert(new);
     table.touched.insert(new);
@@ -212,16 +188,9 @@ pub(super) struct ResumedFile {
     /// The file's last view entry.
     pub(super) shown: VisibleEntry,
     /// The backup's inode and new file id, if the original was renamed.
-    backup: Option<(InodeNumber, FileId)>,
+    pub(super) backup: Option<(InodeNumber, FileId)>,
     /// The patches to journal.
     pub(super) patches: Vec<JournalPatch>,
-}
-
-impl ResumedFile {
-    /// Returns whether the previous version was renamed to a backup, rather than removed.
-    pub(super) fn has_backup(&self) -> bool {
-        self.backup.is_some()
-    }
 }
 
 /// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
@@ -229,8 +198,8 @@ pub(super) fn note_vacated_name(
     volume: &Volume,
     table: &mut InodeTable,
     ino: InodeNumber,
-    at: (InodeNumber, &EntryName),
-    to: Option<(InodeNumber, &EntryName)>,
+    at: FolderName<'_>,
+    to: Option<FolderName<'_>>,
 ) {
     let Some(i) = table.inodes.get(&ino) else {
         return;
@@ -307,15 +276,7 @@ impl VolumeFs {
                 kind: shown.kind,
                 blob: shown.blob,
             }));
-            let mut fields = vec![Field::SetMode(attr.mode), Field::SetMtime(attr.mtime)];
-            fields.extend(attr.uid.map(Field::SetUid));
-            fields.extend(attr.gid.map(Field::SetGid));
-            fields.extend(Field::diff_xattrs(&BTreeMap::new(), &shown.xattrs));
-            patches.extend(
-                fields
-                    .into_iter()
-                    .map(|field| JournalPatch::Meta(RecordChange::Field { id: copy, field })),
-            );
+            patches.extend(set_fields(copy, initial_fields(attr, &shown.xattrs)));
             backup = Some((ino, copy));
         }
         patches.push(JournalPatch::Meta(RecordChange::Move {
@@ -333,10 +294,7 @@ impl VolumeFs {
         });
         // A newly created file has no extended attributes.
         let ended = Field::diff_xattrs(&vacated.shown.xattrs, &BTreeMap::new());
-        let ended = ended
-            .into_iter()
-            .map(|field| RecordChange::Field { id, field });
-        patches.extend(ended.map(JournalPatch::Meta));
+        patches.extend(set_fields(id, ended));
         Ok(Some(ResumedFile {
             id,
             shown: vacated.shown,
@@ -344,9 +302,7 @@ impl VolumeFs {
             patches,
         }))
     }
-}
 
-impl VolumeFs {
     /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.
     fn is_mergeable(&self, vacated: &VacatedName) -> bool {
         let data = InodeContent::Blob {
@@ -384,12 +340,7 @@ impl VolumeFs {
 pub(super) fn split_off_file(table: &mut InodeTable, ino: InodeNumber, id: FileId) -> FsResult<()> {
     let i = table.inode_mut(ino)?;
     let was = i.id();
-    i.shown.versions = vec![VersionRef {
-        id,
-        content: PENDING_DOT,
-        location: PENDING_DOT,
-        is_latest: true,
-    }];
+    i.shown.versions = vec![pending_version(id)];
     i.shown.role = EntryRole::Main;
     i.shown.merged = false;
     i.previous_versions.clear();

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use lru::LruCache;
 
-use super::dir::{ReaddirEntry, cookie};
+use super::dir::ReaddirEntry;
 use super::holes::blocks_of;
-use super::{CallerCredentials, FsResult, InodeStat, xattr};
+use super::{CallerCredentials, FsResult, InodeStat, OpenMode, attr_at, xattr};
 use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::name::{EntryName, SNAPSHOT_DIR_NAME};
@@ -32,8 +32,8 @@ use crate::volume::{Volume, view::View};
 /// The three top bits of the inode numbers under `.cellfs`.
 const RANGE: InodeNumber = 6 << 61;
 const RANGE_MASK: InodeNumber = 7 << 61;
-const TOP: InodeNumber = RANGE | 1;
-const AT: InodeNumber = RANGE | 2;
+pub(super) const TOP: InodeNumber = RANGE | 1;
+pub(super) const AT: InodeNumber = RANGE | 2;
 const CONFLICTS: InodeNumber = RANGE | 3;
 /// Capacity of the cache of unopened inodes.
 const NODES_MAX: usize = 65_536;
@@ -156,46 +156,22 @@ impl SnapshotDir {
             CONFLICTS => (FileKind::File, 0o444),
             _ => return None,
         };
-        let at = self.since;
-        let attr = InodeAttr {
-            mode,
-            uid: None,
-            gid: None,
-            mtime: at,
-            ctime: at,
-            atime: at,
-        };
-        Some(InodeStat {
-            ino,
-            kind,
-            attr,
-            size: 0,
-            blocks: 0,
-            nlink: if kind == FileKind::Dir { 2 } else { 1 },
-            uid: self.owner.uid,
-            gid: self.owner.gid,
-        })
+        let attr = attr_at(mode, (None, None), self.since);
+        Some(self.stat_of(ino, kind, attr, 0))
     }
 
     fn stat(&self, ino: InodeNumber, n: &SnapshotInode) -> InodeStat {
         let e = &n.entry;
-        let attr = InodeAttr {
-            mode: e.mode,
-            uid: e.uid,
-            gid: e.gid,
-            mtime: e.mtime,
-            ctime: e.mtime,
-            atime: e.mtime,
-        };
+        let attr = attr_at(e.mode, (e.uid, e.gid), e.mtime);
+        self.stat_of(ino, e.kind, attr, n.size)
+    }
+
+    fn stat_of(&self, ino: InodeNumber, kind: FileKind, attr: InodeAttr, size: u64) -> InodeStat {
         InodeStat {
-            ino,
-            kind: e.kind.posix_kind(),
-            attr,
-            size: n.size,
-            blocks: blocks_of(n.size),
-            nlink: if e.kind == FileKind::Dir { 2 } else { 1 },
-            uid: e.uid.unwrap_or(self.owner.uid),
-            gid: e.gid.unwrap_or(self.owner.gid),
+            size,
+            blocks: blocks_of(size),
+            nlink: if kind == FileKind::Dir { 2 } else { 1 },
+            ..InodeStat::new(ino, kind.posix_kind(), attr, self.owner)
         }
     }
 
@@ -204,16 +180,6 @@ impl SnapshotDir {
             Some(s) => Ok(s),
             None => Ok(self.stat(ino, &self.node(ino)?)),
         }
-    }
-
-    pub(super) fn top(&self) -> FsResult<Option<InodeStat>> {
-        Ok(self.fixed_inode_stat(TOP))
-    }
-
-    /// Returns whether the kernel may cache a directory's entries. Snapshots are immutable, but a
-    /// relative name such as `at/10min` resolves differently over time.
-    pub(super) fn may_cache_entries(dir: InodeNumber) -> bool {
-        dir != AT
     }
 
     pub(super) fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
@@ -233,9 +199,7 @@ impl SnapshotDir {
             _ => {}
         }
         let parent = self.node(dir)?;
-        let Some(d) = &parent.entry.dir else {
-            return Err(VolumeError::NotDir);
-        };
+        let d = parent.entry.dir.as_ref().ok_or(VolumeError::NotDir)?;
         match parent.snapshot.lookup(d, &name)? {
             Some(e) => self.bind(dir, &parent.snapshot, e, &[]).map(Some),
             None => Ok(None),
@@ -297,33 +261,22 @@ impl SnapshotDir {
     }
 
     pub(super) fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
-        let entry = |ino, name: &EntryName, kind| ReaddirEntry {
-            cookie: cookie(name),
-            ino,
-            name: name.clone(),
-            kind,
-        };
-        let mut out = Vec::new();
-        match dir {
-            TOP => {
-                for (ino, name, kind) in [
-                    (AT, &b"at"[..], FileKind::Dir),
-                    (CONFLICTS, b"conflicts", FileKind::File),
-                ] {
-                    out.push(entry(ino, &EntryName::new(name)?, kind));
-                }
-            }
-            AT => {}
+        let mut out = match dir {
+            TOP => vec![
+                ReaddirEntry::new(AT, EntryName::new("at")?, FileKind::Dir),
+                ReaddirEntry::new(CONFLICTS, EntryName::new("conflicts")?, FileKind::File),
+            ],
+            AT => Vec::new(),
             CONFLICTS => return Err(VolumeError::NotDir),
             _ => {
                 let n = self.node(dir)?;
                 let d = n.entry.dir.as_ref().ok_or(VolumeError::NotDir)?;
-                for e in n.snapshot.list(d)? {
-                    let ino = inode_number(dir, e.name.as_bytes(), &[]);
-                    out.push(entry(ino, &e.name, e.kind));
-                }
+                let entry = |e: SnapshotEntry| {
+                    ReaddirEntry::new(inode_number(dir, e.name.as_bytes(), &[]), e.name, e.kind)
+                };
+                n.snapshot.list(d)?.into_iter().map(entry).collect()
             }
-        }
+        };
         out.sort_unstable_by_key(|e| e.cookie);
         Ok(out)
     }
@@ -345,8 +298,8 @@ impl SnapshotDir {
         Ok(xattr::effective_xattrs(&n.entry.xattrs, n.entry.mode))
     }
 
-    /// Opens a file for reading. Returns a handle if the content is generated per open.
-    pub(super) fn open(&self, ino: InodeNumber) -> FsResult<Option<u64>> {
+    /// Opens a file for reading.
+    pub(super) fn open(&self, ino: InodeNumber) -> FsResult<OpenMode> {
         if ino == CONFLICTS {
             let now = history_tip(&self.volume.view());
             let all = self.history.conflicts(&now)?;
@@ -355,15 +308,14 @@ impl SnapshotDir {
             text.push(b'\n');
             let handle = self.next.fetch_add(1, Ordering::Relaxed);
             self.table().texts.insert(handle, Arc::new(text));
-            return Ok(Some(handle));
+            return Ok(OpenMode::Generated(handle));
         }
         if self.fixed_inode_stat(ino).is_some() {
             return Err(VolumeError::IsDir);
         }
         let n = self.node(ino)?;
-        let hold = data_of(&n)
-            .manifest()
-            .map(|head| self.volume.hold_content(head));
+        let head = data_of(&n).manifest();
+        let hold = head.map(|head| self.volume.hold_content(head));
         // A program sees only the errno, so the log gives the cause.
         let readable = self.volume.check_readable(n.entry.kind, n.entry.blob);
         readable.inspect_err(|error| {
@@ -371,7 +323,7 @@ impl SnapshotDir {
             tracing::warn!("cannot open {name} below .cellfs/at: {error}");
         })?;
         self.table().open.entry(ino).or_insert((0, n, hold)).0 += 1;
-        Ok(None)
+        Ok(OpenMode::Cached)
     }
 
     pub(super) fn release(&self, ino: InodeNumber, handle: u64) {

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::{CallerCredentials, RenameMode, SetAttr, VolumeFs};
+use rustix::fs::FallocateFlags;
+
+use super::{CallerCredentials, FsResult, OpenAccess, OpenMode, RenameMode, SetAttr, VolumeFs};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::model::record::model::FileKind;
 use crate::network::replicator::exchange;
@@ -97,6 +99,25 @@ fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'stat
     std::fs::rename(to, dir).unwrap();
     volume(dir, n)
 }
+
+impl VolumeFs {
+    /// Opens a file without passthrough.
+    fn open(&self, ino: InodeNumber, write: bool, truncate: bool) -> FsResult<OpenMode> {
+        let access = OpenAccess {
+            write,
+            ..OpenAccess::default()
+        };
+        let opened = self.open_with_access(ino, access)?;
+        if truncate && write {
+            self.lock_for_truncate(ino)
+                .and_then(|(mut table, prepared)| self.resize(&mut table, ino, 0, prepared))
+                .inspect_err(|_| self.release(ino, write))?;
+        }
+        Ok(opened)
+    }
+}
+
+const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
 
 fn fs(v: &Arc<Volume>) -> VolumeFs {
     VolumeFs::new(v.clone(), 1, false, ME)
@@ -518,7 +539,7 @@ fn errno_values_match_posix() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
-    let no = |r: super::FsResult<()>| super::errno(&r.unwrap_err());
+    let no = |r: FsResult<()>| super::errno(&r.unwrap_err());
     f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
     put(&f, "d/x", "x");
     put(&f, "f", "f");

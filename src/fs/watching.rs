@@ -2,10 +2,10 @@
 //!
 //! Invariant: nothing here writes to the journal. Threads: any.
 
-use super::{FsResult, InodeStat, VolumeFs};
+use super::{FolderName, FsResult, InodeStat, VolumeFs, attr_at};
 use crate::base::name::EntryName;
 use crate::model::record::model::FileKind;
-use crate::volume::inode::{InodeAttr, InodeNumber};
+use crate::volume::inode::InodeNumber;
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 use crate::volume::name_change::NameChange;
 
@@ -41,23 +41,8 @@ impl VolumeFs {
     /// Returns the attributes of an empty file or directory with a number that no inode has.
     #[must_use]
     pub fn placeholder(&self, kind: FileKind) -> InodeStat {
-        InodeStat {
-            ino: self.volume.lock().fresh_ino(),
-            kind,
-            attr: InodeAttr {
-                mode: 0o700,
-                uid: None,
-                gid: None,
-                mtime: 0,
-                ctime: 0,
-                atime: 0,
-            },
-            size: 0,
-            blocks: 0,
-            nlink: 1,
-            uid: self.owner.uid,
-            gid: self.owner.gid,
-        }
+        let ino = self.volume.lock().fresh_ino();
+        InodeStat::new(ino, kind, attr_at(0o700, (None, None), 0), self.owner)
     }
 
     /// Returns whether the kernel may treat an inode as deleted. Such a directory is never given
@@ -83,7 +68,7 @@ impl VolumeFs {
     #[must_use]
     pub fn reveal_growth(&self, ino: InodeNumber, write: bool) -> bool {
         let holds = self.volume.size_holds();
-        let is_alone = || self.volume.lock().inode(ino).is_ok_and(|i| i.opens == 1);
+        let is_alone = || self.test_inode(ino, |i| i.opens == 1);
         holds.reveal(self.mount, ino, 0)
             && (write || is_alone())
             && holds.reveal(self.mount, ino, u64::MAX)
@@ -94,7 +79,7 @@ impl VolumeFs {
     pub(super) fn name_notice(
         &self,
         table: &InodeTable,
-        at: (InodeNumber, &EntryName),
+        at: FolderName<'_>,
         before: Option<InodeNumber>,
         after: Option<InodeNumber>,
     ) -> Option<CacheInvalidation> {

@@ -4,14 +4,14 @@
 //! whenever a neighbouring record changes, so the size is limited; see [`BYTES_MAX`].
 
 use std::collections::BTreeMap;
+use std::sync::MutexGuard;
 
 use super::acl::{self, PosixAcl};
+use super::patches::{set_fields, set_xattr};
 use super::{Field, FsResult, VolumeFs};
 use crate::base::clock;
 use crate::base::copy_number::{COPIES_XATTR, CopyNumber};
-use crate::model::record::change::RecordChange;
 use crate::model::record::model::{FileKind, XattrName};
-use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
@@ -20,7 +20,7 @@ use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 /// KiB.
 pub(super) const BYTES_MAX: usize = 16 << 10;
 /// The attribute for Linux file capabilities.
-const CAPABILITY: &[u8] = b"security.capability";
+pub(super) const CAPABILITY: &[u8] = b"security.capability";
 /// The SELinux label. Stored if set explicitly, and otherwise reported as unsupported.
 const LABEL: &[u8] = b"security.selinux";
 /// Prefix of the attributes listed only for root.
@@ -95,10 +95,8 @@ impl VolumeFs {
             let number = String::from_utf8_lossy(value).parse::<CopyNumber>();
             number.map_err(VolumeError::Invalid)?;
         }
-        let acl = match acl::is_acl(name) {
-            true => Some(acl_to_set(name, value)?),
-            false => None,
-        };
+        let acl = acl::is_acl(name).then(|| acl_to_set(name, value));
+        let acl = acl.transpose()?;
         let mut table = self.volume.lock();
         self.refresh_root(&mut table, ino)?;
         let i = table.inode(ino)?;
@@ -109,48 +107,10 @@ impl VolumeFs {
             (_, Some(old)) if old == value => return Ok(()),
             _ => {}
         }
-        match acl {
-            Some(acl) => self.change_acl(&mut table, ino, name, &acl)?,
-            None => self.change_xattr(&mut table, ino, name, Some(value))?,
-        }
-        self.finish_attr_change(table, ino);
-        Ok(())
-    }
-
-    /// Sets an ACL and the corresponding mode bits.
-    fn change_acl(
-        &self,
-        table: &mut InodeTable,
-        ino: InodeNumber,
-        name: &[u8],
-        acl: &PosixAcl,
-    ) -> FsResult<()> {
-        let i = table.inode(ino)?;
-        let mut mode = i.attr.mode;
-        let mut value = Some(acl.bytes());
-        match name {
-            acl::ACCESS => {
-                // Keep the set-id bits, which are harmless on a `nosuid` mount.
-                mode = mode & !0o777 | acl.bits();
-                value = value.filter(|_| acl.is_extended());
-            }
-            _ if i.kind != FileKind::Dir => {
-                return Err(VolumeError::Invalid(
-                    "only a directory can have a default ACL",
-                ));
-            }
-            _ => {}
-        }
-        let mut fields = Vec::new();
-        if mode != i.attr.mode {
-            fields.push(Field::SetMode(mode));
-        }
-        if value.is_some() || i.shown.xattrs.contains_key(name) {
-            fields.push(Field::SetXattr {
-                name: name.to_vec(),
-                value,
-            });
-        }
+        let fields = match acl {
+            Some(acl) => acl_fields(i, name, &acl)?,
+            None => vec![set_xattr(name, Some(value.to_vec()))],
+        };
         self.change_fields(table, ino, &fields)
     }
 
@@ -168,9 +128,7 @@ impl VolumeFs {
                 false => Err(VolumeError::NoData),
             };
         }
-        self.change_xattr(&mut table, ino, name, None)?;
-        self.finish_attr_change(table, ino);
-        Ok(())
+        self.change_fields(table, ino, &[set_xattr(name, None)])
     }
 
     /// Clears a file's capabilities before a modification. With `ids`, also clears the set-id bits,
@@ -184,52 +142,28 @@ impl VolumeFs {
         if self.is_local(ino) {
             return Ok(ids && self.local_clear_setid(ino)?);
         }
-        let mut table = self.volume.lock();
-        let Some(i) = table.inodes.get(&ino) else {
+        let table = self.volume.lock();
+        let Some(i) = table.inodes.get(&ino).filter(|i| i.kind != FileKind::Dir) else {
             return Ok(false);
         };
-        let mode = if ids {
-            without_setid_bits(i.attr.mode)
-        } else {
-            i.attr.mode
-        };
-        let is_capable = i.shown.xattrs.contains_key(CAPABILITY);
-        if i.kind == FileKind::Dir || (mode == i.attr.mode && !is_capable) {
-            return Ok(false);
-        }
         let mut fields = Vec::new();
-        if is_capable {
-            fields.push(Field::SetXattr {
-                name: CAPABILITY.to_vec(),
-                value: None,
-            });
+        if i.shown.xattrs.contains_key(CAPABILITY) {
+            fields.push(set_xattr(CAPABILITY, None));
         }
-        if mode != i.attr.mode {
+        let mode = without_setid_bits(i.attr.mode);
+        if ids && mode != i.attr.mode {
             fields.push(Field::SetMode(mode));
         }
-        self.change_fields(&mut table, ino, &fields)?;
-        self.finish_attr_change(table, ino);
-        Ok(true)
-    }
-
-    fn change_xattr(
-        &self,
-        table: &mut InodeTable,
-        ino: InodeNumber,
-        name: &[u8],
-        value: Option<&[u8]>,
-    ) -> FsResult<()> {
-        let field = Field::SetXattr {
-            name: name.to_vec(),
-            value: value.map(<[u8]>::to_vec),
-        };
-        self.change_fields(table, ino, &[field])
+        if fields.is_empty() {
+            return Ok(false);
+        }
+        self.change_fields(table, ino, &fields).map(|()| true)
     }
 
     /// Applies mode and attribute changes, enforcing the size limit.
     fn change_fields(
         &self,
-        table: &mut InodeTable,
+        mut table: MutexGuard<'_, InodeTable>,
         ino: InodeNumber,
         fields: &[Field],
     ) -> FsResult<()> {
@@ -239,22 +173,22 @@ impl VolumeFs {
         for field in fields {
             match field {
                 Field::SetMode(m) => mode = *m,
-                Field::SetXattr { name, value: None } => drop(xattrs.remove(name)),
-                Field::SetXattr {
-                    name,
-                    value: Some(v),
-                } => drop(xattrs.insert(name.clone(), v.clone())),
+                Field::SetXattr { name, value } => drop(match value {
+                    Some(value) => xattrs.insert(name.clone(), value.clone()),
+                    None => xattrs.remove(name),
+                }),
                 _ => {}
             }
         }
         if total_size(&xattrs) > BYTES_MAX.max(before) {
             return Err(VolumeError::XattrLimit);
         }
-        self.log_fields(table, ino, fields)?;
+        self.log_fields(&mut table, ino, fields)?;
         let i = table.inode_mut(ino)?;
         i.attr.mode = mode;
         i.shown.xattrs = xattrs;
         i.attr.ctime = clock::now_ns();
+        self.finish_change(table, [CacheInvalidation::Attr { ino }]);
         Ok(())
     }
 
@@ -269,25 +203,36 @@ impl VolumeFs {
         if i.removed || fields.is_empty() {
             return Ok(());
         }
-        let ids = self.field_ids(i);
-        let each = ids.iter().flat_map(|id| {
-            let set = fields.iter();
-            set.map(|f| RecordChange::Field {
-                id: *id,
-                field: f.clone(),
-            })
-        });
-        let patches = each.map(JournalPatch::Meta).collect();
+        let mut ids = match i.kind {
+            FileKind::Dir => i.shown.dirs.clone(),
+            _ => i.shown.versions.iter().map(|v| v.id).collect(),
+        };
+        ids.dedup();
+        let patches = |id| set_fields(id, fields.iter().cloned());
+        let patches = ids.into_iter().flat_map(patches).collect();
         self.volume.log(table, patches)?;
         table.touched.insert(ino);
         Ok(())
     }
+}
 
-    fn finish_attr_change(&self, table: std::sync::MutexGuard<'_, InodeTable>, ino: InodeNumber) {
-        drop(table);
-        self.volume.wake();
-        self.invalidate_other_mounts(vec![CacheInvalidation::Attr { ino }]);
+/// Returns the fields that set an ACL and the corresponding mode bits.
+fn acl_fields(i: &VolumeInode, name: &[u8], acl: &PosixAcl) -> FsResult<Vec<Field>> {
+    let (mut fields, mut value) = (Vec::new(), Some(acl.bytes()));
+    if name == acl::ACCESS {
+        // Keep the set-id bits, which are harmless on a `nosuid` mount.
+        let mode = i.attr.mode & !0o777 | acl.bits();
+        fields.extend((mode != i.attr.mode).then_some(Field::SetMode(mode)));
+        value = value.filter(|_| acl.is_extended());
+    } else if i.kind != FileKind::Dir {
+        return Err(VolumeError::Invalid(
+            "only a directory can have a default ACL",
+        ));
     }
+    if value.is_some() || i.shown.xattrs.contains_key(name) {
+        fields.push(set_xattr(name, value));
+    }
+    Ok(fields)
 }
 
 /// Returns the mode after an unprivileged write. A setgid bit without group execute marks mandatory

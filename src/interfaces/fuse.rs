@@ -26,7 +26,9 @@ use fuser::{
 use crate::base::event_helper::RECOGNIZED;
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::sync::lock;
-use crate::fs::{ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
+use crate::fs::{
+    FsResult, InodeStat, ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
+};
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::local::is_local_inode;
@@ -46,16 +48,19 @@ mod open;
 mod reply;
 mod requester;
 mod resume;
+mod script;
 mod sync;
 mod wait;
 mod write;
 
-use events::script::{self, HELPER_HANDLE};
-use open::{FuseFileOpener, writes};
-use reply::{GENERATION, attr, caller, fail, ns, reply_empty, reply_entry, reply_xattr};
+use open::writes;
+use reply::{
+    GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_entry, reply_xattr,
+};
 use requester::RequestingThread;
+use script::HELPER_HANDLE;
 
-pub use mount::{FuseMount, MountError, MountHandover, detach};
+pub use mount::{FuseMount, MountHandover};
 pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
@@ -64,10 +69,10 @@ const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
 
 /// Implements the FUSE operations for a mount. See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct FuseAdapter {
     fs: VolumeFs,
-    listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
+
     shared: Arc<SharedMountState>,
 }
 
@@ -90,6 +95,8 @@ struct SharedMountState {
     is_node_read_only: bool,
     /// Notifier for prefilling the page cache.
     pages: OnceLock<fuser::Notifier>,
+    /// The listings of the open directories, by handle.
+    listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
     /// Counter for allocating directory handles.
     handles: AtomicU64,
     /// The capability flags offered by the kernel.
@@ -105,35 +112,18 @@ struct FuseRequestGuard<'a> {
     _busy_poll: busy_poll::BusyPollGuard<'a>,
 }
 
-impl SharedMountState {
+impl FuseAdapter {
     fn begin_request(&self, operation: &'static str) -> FuseRequestGuard<'_> {
         FuseRequestGuard {
-            _gate: self.gate.enter(),
+            _gate: self.shared.gate.enter(),
             _timer: OperationTimer::start(OperationLabel::Fuse(operation)),
-            _busy_poll: busy_poll::BusyPollGuard(&self.device, &self.gate),
-        }
-    }
-}
-
-impl FuseAdapter {
-    fn new(fs: VolumeFs, shared: Arc<SharedMountState>) -> Self {
-        Self {
-            fs,
-            listings: Mutex::default(),
-            shared,
+            _busy_poll: busy_poll::BusyPollGuard(&self.shared.device, &self.shared.gate),
         }
     }
 
     /// Returns whether a request only serves to raise an inotify event; see [`events`].
     fn is_event_helper(&self, req: &Request) -> bool {
         self.shared.events.script.is_helper(req)
-    }
-
-    fn opener(&self) -> FuseFileOpener {
-        FuseFileOpener {
-            fs: self.fs.clone(),
-            shared: self.shared.clone(),
-        }
     }
 }
 
@@ -144,21 +134,20 @@ impl Filesystem for FuseAdapter {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _guard = self.shared.begin_request("lookup");
+        let _guard = self.begin_request("lookup");
         let script = &self.shared.events.script;
         let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
             return;
         };
-        let valid = if self.fs.may_cache_entries(parent.0) {
-            FOREVER
-        } else {
-            SNAPSHOT_NAME_TTL
+        let valid = match self.fs.may_cache_entries(parent.0) {
+            true => FOREVER,
+            false => SNAPSHOT_NAME_TTL,
         };
         match self.fs.lookup(parent.0, name.as_bytes()) {
-            Ok(Some(s)) => reply.entry(&valid, &attr(&s), GENERATION),
-            Ok(None) => {
-                // Inode number 0 makes the kernel cache a negative entry.
-                reply.entry(&valid, &attr(&reply::NO_ENTRY), GENERATION);
+            // Inode number 0 makes the kernel cache a negative entry.
+            Ok(found) => {
+                let stat = found.unwrap_or_else(InodeStat::absent);
+                reply.entry(&valid, &attr(&stat), GENERATION);
             }
             Err(e) => reply.error(fail("lookup", parent.0, &e)),
         }
@@ -169,14 +158,11 @@ impl Filesystem for FuseAdapter {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        let _guard = self.shared.begin_request("getattr");
+        let _guard = self.begin_request("getattr");
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
-        match self.fs.getattr(ino.0) {
-            Ok(s) => reply.attr(&FOREVER, &attr(&s)),
-            Err(e) => reply.error(fail("getattr", ino.0, &e)),
-        }
+        reply_attr("getattr", ino.0, self.fs.getattr(ino.0), reply);
     }
 
     fn setattr(
@@ -197,7 +183,7 @@ impl Filesystem for FuseAdapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _guard = self.shared.begin_request("setattr");
+        let _guard = self.begin_request("setattr");
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
@@ -215,37 +201,27 @@ impl Filesystem for FuseAdapter {
         let given = (uid.is_some() || gid.is_some()) && mode.is_none();
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
-        let cleared = match (given, size) {
-            (true, _) => self.end_privileges(ino.0, true),
-            (false, Some(_)) => self.end_privileges(ino.0, req.uid() != 0),
-            (false, None) if is_empty && self.fs.has_passthrough_writer(ino.0) => {
-                self.end_privileges(ino.0, req.uid() != 0)
-            }
-            (false, None) => Ok(()),
+        let clears = given || size.is_some() || is_empty && self.fs.has_passthrough_writer(ino.0);
+        let cleared = match clears {
+            true => self.end_privileges(ino.0, given || req.uid() != 0),
+            false => Ok(()),
         };
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
-        let answer = move |fs: &VolumeFs, admitted: crate::fs::FsResult<()>| match cleared
-            .and(admitted)
-            .and_then(|()| fs.setattr(ino, set))
-        {
-            Ok(s) => reply.attr(&FOREVER, &attr(&s)),
-            Err(e) => reply.error(fail("setattr", ino, &e)),
+        let answer = move |this: &Self, admitted: FsResult<()>| {
+            let allowed = cleared.and(admitted);
+            let stat = allowed.and_then(|()| this.fs.setattr(ino, set));
+            reply_attr("setattr", ino, stat, reply);
         };
         // Only truncating to a non-zero size needs the content.
         match size {
             Some(len) if len > 0 => self.run_or_defer(thread, ino, answer),
-            _ => answer(&self.fs, Ok(())),
+            _ => answer(self, Ok(())),
         }
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
-        let _guard = self.shared.begin_request("readlink");
-        if self
-            .shared
-            .is_access_due(&self.fs, ino.0, OpenFlags(0), false)
-        {
-            self.fs.record_access(ino.0);
-        }
+        let _guard = self.begin_request("readlink");
+        self.note_read(ino.0, OpenFlags(0));
         match self.fs.readlink(ino.0) {
             Ok(target) => reply.data(&target),
             Err(e) => reply.error(fail("readlink", ino.0, &e)),
@@ -262,24 +238,20 @@ impl Filesystem for FuseAdapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request("mknod");
+        let _guard = self.begin_request("mknod");
         if self.is_event_helper(req) {
             return script::reply_placeholder(&self.fs, FileKind::File, reply);
         }
         let kind = match mode & libc::S_IFMT {
-            libc::S_IFREG | 0 => Some(FileKind::File),
-            libc::S_IFIFO => Some(FileKind::Fifo),
-            libc::S_IFSOCK => Some(FileKind::Socket),
-            libc::S_IFCHR => Some(FileKind::CharDevice(rdev)),
-            libc::S_IFBLK => Some(FileKind::BlockDevice(rdev)),
-            _ => None,
+            libc::S_IFREG | 0 => Ok(FileKind::File),
+            libc::S_IFIFO => Ok(FileKind::Fifo),
+            libc::S_IFSOCK => Ok(FileKind::Socket),
+            libc::S_IFCHR => Ok(FileKind::CharDevice(rdev)),
+            libc::S_IFBLK => Ok(FileKind::BlockDevice(rdev)),
+            _ => Err(VolumeError::Invalid("unknown file type for mknod")),
         };
-        let (name, credentials) = (name.as_bytes(), caller(req, umask));
-        let r = match kind {
-            Some(FileKind::File) => self.fs.create(parent.0, name, mode, credentials, false),
-            Some(kind) => self.fs.mknod(parent.0, name, kind, mode, credentials),
-            None => Err(VolumeError::Invalid("unknown file type for mknod")),
-        };
+        let (name, caller) = (name.as_bytes(), caller(req, umask));
+        let r = kind.and_then(|kind| self.fs.mknod(parent.0, name, kind, mode, caller));
         reply_entry("mknod", parent.0, r, reply);
     }
 
@@ -292,40 +264,31 @@ impl Filesystem for FuseAdapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request("mkdir");
+        let _guard = self.begin_request("mkdir");
         if self.is_event_helper(req) {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
-        let r = self
-            .fs
-            .mkdir(parent.0, name.as_bytes(), mode, caller(req, umask));
+        let (name, caller) = (name.as_bytes(), caller(req, umask));
+        let r = self.fs.mkdir(parent.0, name, mode, caller);
         reply_entry("mkdir", parent.0, r, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request("unlink");
+        let _guard = self.begin_request("unlink");
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        reply_empty(
-            "unlink",
-            parent.0,
-            self.fs.unlink(parent.0, name.as_bytes()),
-            reply,
-        );
+        let done = self.fs.unlink(parent.0, name.as_bytes());
+        reply_empty("unlink", parent.0, done, reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request("rmdir");
+        let _guard = self.begin_request("rmdir");
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        reply_empty(
-            "rmdir",
-            parent.0,
-            self.fs.rmdir(parent.0, name.as_bytes()),
-            reply,
-        );
+        let done = self.fs.rmdir(parent.0, name.as_bytes());
+        reply_empty("rmdir", parent.0, done, reply);
     }
 
     fn symlink(
@@ -336,11 +299,9 @@ impl Filesystem for FuseAdapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request("symlink");
-        let target = target.as_os_str().as_bytes();
-        let r = self
-            .fs
-            .symlink(parent.0, name.as_bytes(), target, caller(req, 0));
+        let _guard = self.begin_request("symlink");
+        let (name, target) = (name.as_bytes(), target.as_os_str().as_bytes());
+        let r = self.fs.symlink(parent.0, name, target, caller(req, 0));
         reply_entry("symlink", parent.0, r, reply);
     }
 
@@ -352,7 +313,7 @@ impl Filesystem for FuseAdapter {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request("link");
+        let _guard = self.begin_request("link");
         let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
         reply_entry("link", ino.0, r, reply);
     }
@@ -367,14 +328,12 @@ impl Filesystem for FuseAdapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("rename");
+        let _guard = self.begin_request("rename");
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        let (from, to) = (
-            (parent.0, name.as_bytes()),
-            (newparent.0, newname.as_bytes()),
-        );
+        let from = (parent.0, name.as_bytes());
+        let to = (newparent.0, newname.as_bytes());
         let done = match flags {
             f if f.is_empty() => self.fs.rename(from, to, RenameMode::Replace),
             RenameFlags::RENAME_NOREPLACE => self.fs.rename(from, to, RenameMode::NoReplace),
@@ -385,7 +344,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _guard = self.shared.begin_request("open");
+        let _guard = self.begin_request("open");
         if self.is_event_helper(req) {
             return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
         }
@@ -402,16 +361,14 @@ impl Filesystem for FuseAdapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _guard = self.shared.begin_request("create");
-        let r = self
-            .fs
-            .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
-        match r {
+        let _guard = self.begin_request("create");
+        let (name, caller) = (name.as_bytes(), caller(req, umask));
+        match self.fs.create(parent.0, name, mode, caller, true) {
             Ok(s) if is_local_inode(s.ino) => self.reply_local_created(&s, reply),
             Ok(s) => {
                 let (handle, mode) = match open::appends_uncached(&self.fs, flags) {
                     true => (open::UNCACHED_APPEND_HANDLE, FopenFlags::FOPEN_DIRECT_IO),
-                    false => (1, FopenFlags::FOPEN_KEEP_CACHE),
+                    false => (open::CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE),
                 };
                 reply.created(&FOREVER, &attr(&s), GENERATION, FileHandle(handle), mode);
             }
@@ -432,20 +389,16 @@ impl Filesystem for FuseAdapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _guard = self.shared.begin_request("read");
+        let _guard = self.begin_request("read");
         let (ino, fh) = (ino.0, fh.0);
-        if self.shared.is_access_due(&self.fs, ino, flags, false) {
-            self.fs.record_access(ino);
-        }
-        self.run_or_defer(
-            RequestingThread::killable(req.pid()),
-            ino,
-            move |fs, admitted| match admitted.and_then(|()| fs.read_handle(ino, fh, offset, size))
-            {
+        self.note_read(ino, flags);
+        let thread = RequestingThread::killable(req.pid());
+        self.run_or_defer(thread, ino, move |this, admitted| {
+            match admitted.and_then(|()| this.fs.read_handle(ino, fh, offset, size)) {
                 Ok(bytes) => reply.data(&bytes),
                 Err(e) => reply.error(fail("read", ino, &e)),
-            },
-        );
+            }
+        });
     }
 
     fn write(
@@ -460,7 +413,7 @@ impl Filesystem for FuseAdapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _guard = self.shared.begin_request("write");
+        let _guard = self.begin_request("write");
         let request = write::WriteRequest {
             thread: req.pid(),
             ino: ino.0,
@@ -482,14 +435,13 @@ impl Filesystem for FuseAdapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("fallocate");
+        let _guard = self.begin_request("fallocate");
         let what = reply::allocation_of(mode);
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
         let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
-        self.run_or_defer(thread, ino, move |fs, admitted| {
-            let done = admitted
-                .and(what)
-                .and_then(|what| fs.allocate(ino, what, offset, length));
+        self.run_or_defer(thread, ino, move |this, admitted| {
+            let what = admitted.and(what);
+            let done = what.and_then(|what| this.fs.allocate(ino, what, offset, length));
             reply_empty("fallocate", ino, done, reply);
         });
     }
@@ -502,7 +454,7 @@ impl Filesystem for FuseAdapter {
         _lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("flush");
+        let _guard = self.begin_request("flush");
         // ENOSYS stops further flush requests. Only the final release matters.
         reply.error(Errno::ENOSYS);
     }
@@ -517,14 +469,14 @@ impl Filesystem for FuseAdapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("release");
+        let _guard = self.begin_request("release");
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
         // A handle from `create` counts as a writer regardless of the flags.
-        let write = writes(flags) || fh.0 == 1;
+        let write = writes(flags) || fh.0 == open::CREATED_HANDLE;
         if fh.0 == open::PREFILLED_HANDLE {
-            self.shared.invalidate_attributes(ino.0);
+            self.invalidate_attributes(ino.0);
         }
         if fh.0 == backing::PASSTHROUGH_HANDLE {
             self.shared.backings.release(ino.0);
@@ -541,7 +493,7 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("fsync");
+        let _guard = self.begin_request("fsync");
         self.finish_sync(req, ino.0, self.fs.fsync(ino.0), reply);
     }
 
@@ -553,18 +505,16 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("fsyncdir");
-        let synced = self
-            .fs
-            .sync_local_entries(ino.0)
-            .and_then(|()| self.fs.fsync_dir());
+        let _guard = self.begin_request("fsyncdir");
+        let local = self.fs.sync_local_entries(ino.0);
+        let synced = local.and_then(|()| self.fs.fsync_dir());
         self.finish_sync(req, ino.0, synced, reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _guard = self.shared.begin_request("opendir");
+        let _guard = self.begin_request("opendir");
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
-        if self.shared.is_access_due(&self.fs, ino.0, flags, true) {
+        if self.is_access_due(ino.0, flags, true) {
             // Without its cached listing the kernel has to ask, which shows the read to the node.
             let fh = FileHandle(fh | open::RECORDS_ACCESS);
             return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
@@ -581,10 +531,8 @@ impl Filesystem for FuseAdapter {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("releasedir");
-        let mut l = lock(&self.listings);
-        l.remove(&fh.0);
-        drop(l);
+        let _guard = self.begin_request("releasedir");
+        lock(&self.shared.listings).remove(&fh.0);
         reply.ok();
     }
 
@@ -596,8 +544,8 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let _guard = self.shared.begin_request("readdir");
-        self.serve_readdir(ino, fh, offset, reply);
+        let _guard = self.begin_request("readdir");
+        self.serve_readdir(ino.0, fh.0, offset, reply);
     }
 
     fn readdirplus(
@@ -608,12 +556,12 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let _guard = self.shared.begin_request("readdirplus");
-        self.serve_readdirplus(ino, fh, offset, reply);
+        let _guard = self.begin_request("readdirplus");
+        self.serve_readdirplus(ino.0, fh.0, offset, reply);
     }
 
     fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let _guard = self.shared.begin_request("getxattr");
+        let _guard = self.begin_request("getxattr");
         match self.fs.xattr(ino.0, name.as_bytes()) {
             Ok(value) => reply_xattr(&value, size, reply),
             Err(e) => reply.error(fail("getxattr", ino.0, &e)),
@@ -621,7 +569,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _guard = self.shared.begin_request("listxattr");
+        let _guard = self.begin_request("listxattr");
         match self.fs.xattrs(ino.0, req.uid() == 0) {
             Ok(names) => reply_xattr(&names, size, reply),
             Err(e) => reply.error(fail("listxattr", ino.0, &e)),
@@ -638,7 +586,7 @@ impl Filesystem for FuseAdapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request("setxattr");
+        let _guard = self.begin_request("setxattr");
         let how = match flags {
             libc::XATTR_CREATE => SetXattrMode::Create,
             libc::XATTR_REPLACE => SetXattrMode::Replace,
@@ -649,7 +597,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request("removexattr");
+        let _guard = self.begin_request("removexattr");
         let done = self.fs.remove_xattr(ino.0, name.as_bytes());
         reply_empty("removexattr", ino.0, done, reply);
     }
@@ -663,7 +611,7 @@ impl Filesystem for FuseAdapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _guard = self.shared.begin_request("lseek");
+        let _guard = self.begin_request("lseek");
         let what = match whence {
             libc::SEEK_DATA => Ok(SeekTarget::Data),
             libc::SEEK_HOLE => Ok(SeekTarget::Hole),
@@ -671,8 +619,7 @@ impl Filesystem for FuseAdapter {
         };
         let at = u64::try_from(offset).map_err(|_| VolumeError::PastEnd);
         let found = what.and_then(|what| self.fs.seek(ino.0, fh.0, what, at?));
-        let found = found.and_then(|n| i64::try_from(n).map_err(|_| VolumeError::PastEnd));
-        match found {
+        match found.and_then(|n| i64::try_from(n).map_err(|_| VolumeError::PastEnd)) {
             Ok(n) => reply.offset(n),
             Err(e) => reply.error(fail("lseek", ino.0, &e)),
         }
@@ -691,19 +638,16 @@ impl Filesystem for FuseAdapter {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _guard = self.shared.begin_request("copy_file_range");
+        let _guard = self.begin_request("copy_file_range");
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, offset_out);
         let cleared = self.end_privileges(ino_out.0, req.uid() != 0);
-        let waits = [ino_out.0, ino_in.0]
-            .into_iter()
-            .find(|i| self.fs.may_need_fetch(*i));
+        let mut inodes = [to.0, from.0].into_iter();
+        let waits = inodes.find(|ino| self.fs.may_need_fetch(*ino));
         let thread = RequestingThread::interruptible(req.pid());
-        self.run_or_defer(thread, waits.unwrap_or(ino_out.0), move |fs, admitted| {
-            let done = cleared
-                .and(admitted)
-                .and_then(|()| fs.copy_range(from, to, len));
-            match done {
+        self.run_or_defer(thread, waits.unwrap_or(to.0), move |this, admitted| {
+            let allowed = cleared.and(admitted);
+            match allowed.and_then(|()| this.fs.copy_range(from, to, len)) {
                 Ok(n) => reply.written(n),
                 Err(e) => reply.error(fail("copy_file_range", to.0, &e)),
             }
@@ -721,12 +665,12 @@ impl Filesystem for FuseAdapter {
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        let _guard = self.shared.begin_request("ioctl");
+        let _guard = self.begin_request("ioctl");
         reply.error(Errno::ENOTTY);
     }
 
     fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        let _guard = self.shared.begin_request("statfs");
+        let _guard = self.begin_request("statfs");
         if self.is_event_helper(req) {
             return reply.error(Errno::from_i32(RECOGNIZED.raw_os_error()));
         }

@@ -241,7 +241,6 @@ impl NodeInner {
             let done = self.volumes.open(&name).and_then(|v| {
                 let id = self.folders.next_mount_number();
                 FuseMount::take_over(v, id, &handed, device, self.options.read_only)
-                    .map_err(CommandError::from)
             });
             match done {
                 Ok(m) => {

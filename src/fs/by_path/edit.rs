@@ -13,7 +13,8 @@ use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::fs::acl;
+use crate::fs::xattr::CAPABILITY;
+use crate::fs::{acl, patches};
 use crate::model::history::snapshot::SnapshotEntry;
 use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
@@ -30,7 +31,6 @@ use crate::volume::{ChangeRequest, Volume};
 const UMASK: u32 = 0o022;
 /// The set-user-id and set-group-id bits, which a write removes.
 const SET_IDS: u32 = 0o6000;
-const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
 type Xattrs = BTreeMap<XattrName, Vec<u8>>;
 
@@ -397,9 +397,8 @@ impl EditPlanner<'_> {
         if old.mode & SET_IDS != 0 {
             fields.push(MetadataUpdate::SetMode(old.mode & !SET_IDS));
         }
-        if old.xattrs.contains_key(CAPABILITY_XATTR) {
-            let name = CAPABILITY_XATTR.to_vec();
-            fields.push(MetadataUpdate::SetXattr { name, value: None });
+        if old.xattrs.contains_key(CAPABILITY) {
+            fields.push(patches::set_xattr(CAPABILITY, None));
         }
         self.changes.extend(written);
         self.set_fields(id, fields);

@@ -78,11 +78,8 @@ impl PathReader {
             {
                 return Err(HistoryError::NoSpec(at.unwrap_or_default().to_owned()).into());
             }
-            filter = Some(
-                volume
-                    .export()
-                    .clone_filter(&view, &snapshot.content_commits()?)?,
-            );
+            let commits = snapshot.content_commits()?;
+            filter = Some(volume.export().clone_filter(&view, &commits)?);
         }
         Ok(Self {
             view,

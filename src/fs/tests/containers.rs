@@ -8,7 +8,6 @@ use super::large::{
     LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, is_contained, kind, put_bytes, soon,
 };
 use super::*;
-use crate::fs::{OpenAccess, OpenMode};
 use crate::model::history::resolve::ConflictChoice;
 use crate::volume::overlay_file::OverlayFile;
 

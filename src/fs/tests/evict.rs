@@ -6,7 +6,6 @@ use testkit::noise;
 
 use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, put_bytes};
 use super::*;
-use crate::fs::{OpenAccess, OpenMode};
 use crate::volume::evict::KnownFilesFn;
 
 fn known(heads: &[Oid]) -> KnownFilesFn {

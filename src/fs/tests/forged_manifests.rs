@@ -213,7 +213,7 @@ fn forged_and_genuine_content_stay_separate() {
     let other = try_passthrough(&f, mine, false).expect("by the file itself");
     other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
-    let access = crate::fs::OpenAccess {
+    let access = OpenAccess {
         write: true,
         keeps_content: true,
         passthrough: true,

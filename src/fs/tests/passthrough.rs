@@ -8,7 +8,6 @@ use testkit::SeededRng;
 use super::failing::BrokenPackDir;
 use super::random_ops::env_number;
 use super::*;
-use crate::fs::{OpenAccess, OpenMode};
 use crate::volume::inode::InodeContent;
 
 const LINES: usize = 6_000;
@@ -370,8 +369,7 @@ fn passthrough_file_supports_truncate_and_rename() {
         ..SetAttr::default()
     };
     assert_eq!(f.setattr(ino, cut).unwrap().size, 10 * LINE);
-    f.allocate(ino, crate::fs::AllocateMode::Punch, 2 * LINE, LINE)
-        .unwrap();
+    f.allocate(ino, PUNCH, 2 * LINE, LINE).unwrap();
     p.put(3, "third");
     put(&f, "other", "other\n");
     v.flush_all().unwrap();

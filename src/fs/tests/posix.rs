@@ -189,7 +189,7 @@ fn a_range_is_copied_within_files_and_between_them() {
     wanted.extend(&bytes[..100]);
     let end = u32::try_from(wanted.len()).unwrap();
     assert!(f.read(to, 0, end + 1).unwrap() == wanted);
-    let no = |r: super::super::FsResult<u32>| errno(&r.unwrap_err());
+    let no = |r: FsResult<u32>| errno(&r.unwrap_err());
     let far = f.copy_range((from, 0, 0), (to, 1 << 40), 10);
     assert_eq!(no(far), libc::EFBIG);
     assert_eq!(
@@ -209,7 +209,6 @@ fn a_range_is_copied_within_files_and_between_them() {
 fn seek_and_copy_see_passthrough_writes() {
     use std::os::unix::fs::FileExt;
 
-    use crate::fs::{AllocateMode, OpenAccess, OpenMode};
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
@@ -228,7 +227,7 @@ fn seek_and_copy_see_passthrough_writes() {
     };
     let program = std::fs::OpenOptions::new().write(true).open(s.path());
     let program = program.unwrap();
-    f.allocate(ino, AllocateMode::Punch, MIB, 2 * MIB).unwrap();
+    f.allocate(ino, PUNCH, MIB, 2 * MIB).unwrap();
     program.write_all_at(b"past", 2 * MIB).unwrap();
     program.write_all_at(b"the end", 6 * MIB).unwrap();
     let seek = |what, at| f.seek(ino, 0, what, at).map_err(|e| errno(&e));
@@ -361,7 +360,6 @@ fn forgotten_inode_keeps_number_and_attributes() {
 /// Prefilling is useless for cached pages and unsafe with a concurrent reader.
 #[test]
 fn page_cache_is_prefilled_only_on_first_sole_open() {
-    use crate::fs::OpenAccess;
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);

@@ -137,7 +137,7 @@ struct RandomOpsNode {
 }
 
 /// Accepts `NotFound`, because an invalidation may still be pending.
-fn assert_ok_or_not_found(f: &VolumeFs, done: crate::fs::FsResult<()>) {
+fn assert_ok_or_not_found(f: &VolumeFs, done: FsResult<()>) {
     assert!(
         matches!(done, Ok(()) | Err(VolumeError::NotFound)),
         "{done:?}\n{}",

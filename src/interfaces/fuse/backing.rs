@@ -23,6 +23,9 @@ use crate::volume::inode::InodeNumber;
 /// The fixed handle value that marks a passthrough open.
 pub(super) const PASSTHROUGH_HANDLE: u64 = 2;
 
+/// An inode, its backing id and its handle count, as the next process receives them.
+pub(super) type HandedBacking = (InodeNumber, u32, u32);
+
 /// A backing file registered with the kernel.
 #[derive(Debug)]
 enum BackingFile {
@@ -61,46 +64,42 @@ impl BackingRegistry {
         lock(&self.open)
     }
 
-    /// Replies to an open with passthrough. Returns the unused reply if registering the backing
-    /// file fails.
+    /// Replies to an open with passthrough. If registering the backing file fails, gives up
+    /// passthrough and returns the unused reply.
     pub(super) fn reply_passthrough(
         &self,
         ino: InodeNumber,
         file: &File,
         flags: FopenFlags,
         reply: ReplyOpen,
-    ) -> Result<(), (io::Error, ReplyOpen)> {
-        let id = {
-            let mut open = self.lock();
-            match open.entry(ino) {
-                Entry::Occupied(mut known) => {
-                    let (backing, handles) = known.get_mut();
-                    *handles += 1;
-                    match backing {
-                        BackingFile::Own(id) => id.clone(),
-                        BackingFile::Inherited(number) => {
-                            let id = Arc::new(sys::known_backing(&reply, *number));
-                            *backing = BackingFile::Own(id.clone());
-                            id
-                        }
-                    }
-                }
-                Entry::Vacant(new) => match reply.open_backing(file) {
-                    Ok(id) => {
-                        let id = Arc::new(id);
-                        new.insert((BackingFile::Own(id.clone()), 1));
-                        id
-                    }
-                    Err(e) => return Err((e, reply)),
-                },
-            }
+    ) -> Result<(), ReplyOpen> {
+        let mut open = self.lock();
+        let (backing, handles) = match open.entry(ino) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => match self.check_registration(reply.open_backing(file)) {
+                Some(id) => new.insert((BackingFile::Own(id), 0)),
+                None => return Err(reply),
+            },
         };
-        reply.opened_passthrough(
-            FileHandle(PASSTHROUGH_HANDLE),
-            flags | FopenFlags::FOPEN_NOFLUSH,
-            &id,
-        );
+        let id = match backing {
+            BackingFile::Own(id) => id.clone(),
+            BackingFile::Inherited(number) => Arc::new(sys::known_backing(&reply, *number)),
+        };
+        *backing = BackingFile::Own(id.clone());
+        *handles += 1;
+        drop(open);
+        let flags = flags | FopenFlags::FOPEN_NOFLUSH;
+        reply.opened_passthrough(FileHandle(PASSTHROUGH_HANDLE), flags, &id);
         Ok(())
+    }
+
+    /// Returns the id of a new backing file, or gives up passthrough if the kernel has refused it.
+    fn check_registration(&self, id: io::Result<BackingId>) -> Option<Arc<BackingId>> {
+        if let Err(error) = &id {
+            tracing::info!(%error, "FUSE passthrough is unavailable; serving all I/O through the daemon");
+            self.set_supported(false);
+        }
+        id.ok().map(Arc::new)
     }
 
     /// Like [`Self::reply_passthrough`], for the first handle of a new inode.
@@ -109,13 +108,12 @@ impl BackingRegistry {
         attr: &FileAttr,
         file: &File,
         reply: ReplyCreate,
-    ) -> Result<(), (io::Error, ReplyCreate)> {
-        let id = match reply.open_backing(file) {
-            Ok(id) => Arc::new(id),
-            Err(e) => return Err((e, reply)),
+    ) -> Result<(), ReplyCreate> {
+        let Some(id) = self.check_registration(reply.open_backing(file)) else {
+            return Err(reply);
         };
-        self.lock()
-            .insert(attr.ino.0, (BackingFile::Own(id.clone()), 1));
+        let backing = BackingFile::Own(id.clone());
+        self.lock().insert(attr.ino.0, (backing, 1));
         let (handle, flags) = (FileHandle(PASSTHROUGH_HANDLE), FopenFlags::FOPEN_NOFLUSH);
         reply.created_passthrough(&FOREVER, attr, GENERATION, handle, flags, &id);
         Ok(())
@@ -137,9 +135,9 @@ impl BackingRegistry {
         }
     }
 
-    /// Returns (inode, backing id, handle count) for the next process. The ids outlive the current
-    /// process and stay usable if the handover is aborted. No open or release may run concurrently.
-    pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<(InodeNumber, u32, u32)> {
+    /// Returns the backing files for the next process. The ids outlive the current process and stay
+    /// usable if the handover is aborted. No open or release may run concurrently.
+    pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<HandedBacking> {
         let _it_may_be_known = self.connection.set(connection);
         let mut open = self.lock();
         let all = std::mem::take(&mut *open).into_iter();
@@ -151,22 +149,17 @@ impl BackingRegistry {
             Some((ino, number, handles))
         });
         let all: Vec<_> = all.collect();
-        open.extend(inherited(&all));
+        open.extend(all.iter().map(inherited));
         all
     }
 
     /// Adopts the backing files of the previous process.
-    pub(super) fn take_over(&self, connection: OwnedFd, all: &[(InodeNumber, u32, u32)]) {
+    pub(super) fn take_over(&self, connection: OwnedFd, all: &[HandedBacking]) {
         let _it_is_set_once = self.connection.set(connection);
-        self.lock().extend(inherited(all));
+        self.lock().extend(all.iter().map(inherited));
     }
 }
 
-fn inherited(
-    all: &[(InodeNumber, u32, u32)],
-) -> impl Iterator<Item = (InodeNumber, (BackingFile, u32))> {
-    let each = |(ino, number, handles): &(InodeNumber, u32, u32)| {
-        (*ino, (BackingFile::Inherited(*number), *handles))
-    };
-    all.iter().map(each)
+fn inherited(&(ino, number, handles): &HandedBacking) -> (InodeNumber, (BackingFile, u32)) {
+    (ino, (BackingFile::Inherited(number), handles))
 }

@@ -34,9 +34,8 @@ impl FuseAdapter {
         // Stack depth 1: backing files must not be on a stacked file system, but the mount can be
         // stacked on.
         let offered = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok();
-        self.shared
-            .backings
-            .set_supported(offered && config.set_max_stack_depth(1).is_ok());
+        let is_supported = offered && config.set_max_stack_depth(1).is_ok();
+        self.shared.backings.set_supported(is_supported);
         if config.set_max_background(64).is_err() {
             tracing::debug!("the kernel limits background requests");
         }

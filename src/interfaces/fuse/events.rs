@@ -2,7 +2,7 @@
 //!
 //! Changes are queued here after the kernel's caches were invalidated. `watchers` finds the watched
 //! inodes, `plan` turns the changes into events, `replay` has the `helper` process make a system
-//! call for each event, and `script` answers the requests that those calls cause.
+//! call for each event, and [`super::script`] answers the requests that those calls cause.
 //!
 //! Invariant: no thread of the node makes a request to its own mount, because such a thread would
 //! keep a killed node from exiting. Threads: `fuse-events`, one per mount, asleep without changes.
@@ -10,7 +10,6 @@
 mod helper;
 mod plan;
 mod replay;
-pub(super) mod script;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -21,17 +20,13 @@ use std::time::{Duration, Instant};
 
 use fuser::Notifier;
 
-use crate::base::name::EntryName;
+use super::script::{NameKey, ReplayScript};
 use crate::base::sync::lock;
 use crate::fs::VolumeFs;
-use crate::volume::inode::InodeNumber;
 use crate::volume::name_change::NameChange;
 use helper::HelperProcess;
 use replay::EventReplayer;
-use script::ReplayScript;
 
-/// A name in a directory.
-type NameKey = (InodeNumber, EntryName);
 type ChangeBatch = BTreeMap<NameKey, NameChange>;
 
 /// Changes at further names raise no event until the queue has been taken.

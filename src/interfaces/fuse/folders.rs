@@ -4,25 +4,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::{FuseMount, MountError};
+use super::FuseMount;
 use crate::base::mount_options::MountOptions;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::volumes::MountedFolders;
 use crate::services::volumes::reports::MountStatus;
 use crate::volume::Volume;
-
-impl From<MountError> for CommandError {
-    fn from(e: MountError) -> Self {
-        let f = Self::failed(&e);
-        match e {
-            MountError::NoFuse(_) => f.hint("load the module: modprobe fuse"),
-            MountError::Refused { .. } => {
-                f.hint("ordinary users need fusermount3: apt-get install fuse3")
-            }
-        }
-    }
-}
 
 /// The mounted folders.
 #[derive(Debug, Default)]
@@ -43,32 +31,22 @@ impl FolderTable {
         options.read_only |= is_node_read_only;
         // A mount's threads outlive `umount` for a moment, and `umount -l` while files are open.
         self.retain_mounts(|m| m.is_alive() && (m.dir() != dir || m.is_attached()));
-        {
-            let mounts = lock(&self.mounts);
-            if mounts.iter().any(|m| m.dir() == dir) {
-                return Err(
-                    CommandError::failed(format!("{} is mounted already", dir.display()))
-                        .hint(format!("cellfs umount {}", dir.display())),
-                );
-            }
+        let shown = dir.display();
+        if lock(&self.mounts).iter().any(|m| m.dir() == dir) {
+            let error = CommandError::failed(format!("{shown} is mounted already"));
+            return Err(error.hint(format!("cellfs umount {shown}")));
         }
-        let v: Arc<Volume> = open()?;
-        let id = self.next_mount_number();
-        let m = FuseMount::new(v, dir, id, options, is_node_read_only)?;
+        let (volume, id) = (open()?, self.next_mount_number());
+        let m = FuseMount::new(volume, dir, id, options, is_node_read_only)?;
         std::fs::metadata(dir)
-            .map_err(|e| CommandError::failed(format!("{} does not answer: {e}", dir.display())))?;
-        let mut mounts = lock(&self.mounts);
-        mounts.push(m);
+            .map_err(|e| CommandError::failed(format!("{shown} does not answer: {e}")))?;
+        lock(&self.mounts).push(m);
         Ok(())
     }
 
     /// Unmounts a folder and commits pending writes. Blocking.
     pub(crate) fn unmount(&self, dir: &Path) -> CommandResult<()> {
-        let found = {
-            let mut mounts = lock(&self.mounts);
-            let at = mounts.iter().position(|m| m.dir() == dir);
-            at.map(|i| mounts.remove(i))
-        };
+        let found = lock(&self.mounts).extract_if(.., |m| m.dir() == dir).next();
         let m = found.ok_or_else(|| {
             CommandError::failed(format!("{} is not mounted by this node", dir.display()))
                 .hint("cellfs status")
@@ -89,10 +67,7 @@ impl FolderTable {
     }
 
     fn retain_mounts(&self, keep: impl Fn(&FuseMount) -> bool) {
-        let mut mounts = lock(&self.mounts);
-        let (alive, ended): (Vec<_>, Vec<_>) = mounts.drain(..).partition(keep);
-        *mounts = alive;
-        drop(mounts);
+        let ended = Vec::from_iter(lock(&self.mounts).extract_if(.., |m| !keep(m)));
         for m in ended {
             if let Err(e) = m.unmount() {
                 tracing::debug!(error = %e, "cannot clean up a dead mount");
@@ -116,10 +91,7 @@ impl MountedFolders for FolderTable {
     }
 
     fn unmount_all(&self) {
-        let all = {
-            let mut mounts = lock(&self.mounts);
-            std::mem::take(&mut *mounts)
-        };
+        let all = std::mem::take(&mut *lock(&self.mounts));
         for m in all {
             let dir = m.dir().to_owned();
             if let Err(e) = m.unmount() {

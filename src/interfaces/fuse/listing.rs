@@ -6,23 +6,18 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use fuser::{FileHandle, FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use fuser::{FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::open::RECORDS_ACCESS;
 use super::reply::{GENERATION, attr, fail, file_type};
 use super::{FOREVER, FuseAdapter};
 use crate::base::sync::lock;
-use crate::fs::ReaddirEntry;
+use crate::fs::{FsResult, ReaddirEntry};
 
 impl FuseAdapter {
     /// Returns the listing for a directory handle. Reading from offset 0 refreshes the listing.
-    fn listing(
-        &self,
-        ino: u64,
-        fh: u64,
-        offset: u64,
-    ) -> crate::fs::FsResult<Arc<Vec<ReaddirEntry>>> {
-        let lock = || lock(&self.listings);
+    fn listing(&self, ino: u64, fh: u64, offset: u64) -> FsResult<Arc<Vec<ReaddirEntry>>> {
+        let lock = || lock(&self.shared.listings);
         if offset > 0
             && let Some(l) = lock().get(&fh)
         {
@@ -36,19 +31,13 @@ impl FuseAdapter {
         Ok(l)
     }
 
-    pub(super) fn serve_readdir(
-        &self,
-        ino: INodeNo,
-        fh: FileHandle,
-        offset: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        let list = match self.listing(ino.0, fh.0, offset) {
+    pub(super) fn serve_readdir(&self, ino: u64, fh: u64, offset: u64, mut reply: ReplyDirectory) {
+        let list = match self.listing(ino, fh, offset) {
             Ok(l) => l,
-            Err(e) => return reply.error(fail("readdir", ino.0, &e)),
+            Err(e) => return reply.error(fail("readdir", ino, &e)),
         };
-        let parent = self.fs.parent(ino.0).unwrap_or(ino.0);
-        let dots = [(1, ino.0, "."), (2, parent, "..")];
+        let parent = self.fs.parent(ino).unwrap_or(ino);
+        let dots = [(1, ino, "."), (2, parent, "..")];
         for (cookie, i, name) in dots.into_iter().filter(|d| d.0 > offset) {
             if reply.add(INodeNo(i), cookie, FileType::Directory, name) {
                 return reply.ok();
@@ -66,18 +55,15 @@ impl FuseAdapter {
 
     pub(super) fn serve_readdirplus(
         &self,
-        ino: INodeNo,
-        fh: FileHandle,
+        ino: u64,
+        fh: u64,
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let list = match self.listing(ino.0, fh.0, offset) {
-            Ok(l) => l,
-            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
-        };
-        let here = match self.fs.getattr(ino.0) {
-            Ok(s) => attr(&s),
-            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
+        let list = self.listing(ino, fh, offset);
+        let (list, here) = match list.and_then(|list| Ok((list, self.fs.getattr(ino)?))) {
+            Ok((list, stat)) => (list, attr(&stat)),
+            Err(e) => return reply.error(fail("readdirplus", ino, &e)),
         };
         // The kernel takes no reference for entries with inode number 0.
         let mut given = false;
@@ -89,18 +75,18 @@ impl FuseAdapter {
         }
         let rest = list.partition_point(|e| e.cookie <= offset);
         for e in list.iter().skip(rest) {
-            let stat = match self.fs.lookup_entry(ino.0, e) {
+            let stat = match self.fs.lookup_entry(ino, e) {
                 Ok(Some(s)) => s,
                 Ok(None) => continue,
                 // An error reply would leak the references of the entries added so far. Reply with
                 // the partial list; the next request starts at the failing entry.
                 Err(_) if given => break,
-                Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
+                Err(e) => return reply.error(fail("readdirplus", ino, &e)),
             };
             given = true;
             let name = OsStr::from_bytes(e.name.as_bytes());
             let a = attr(&stat);
-            let ttl = self.shared.events.script.entry_ttl(ino.0, name);
+            let ttl = self.shared.events.script.entry_ttl(ino, name);
             if reply.add(INodeNo(stat.ino), e.cookie, name, &ttl, &a, GENERATION) {
                 self.fs.forget(stat.ino, 1);
                 break;

@@ -5,6 +5,7 @@
 
 use fuser::{FileHandle, FopenFlags, ReplyCreate, ReplyOpen};
 
+use super::open::CREATED_HANDLE;
 use super::reply::{GENERATION, attr, fail};
 use super::{FOREVER, FuseAdapter};
 use crate::fs::InodeStat;
@@ -19,10 +20,7 @@ impl FuseAdapter {
         if backings.is_supported(ino) {
             match backings.reply_passthrough(ino, &file, FopenFlags::empty(), reply) {
                 Ok(()) => return,
-                Err((error, unused)) => {
-                    self.give_up_passthrough(&error);
-                    reply = unused;
-                }
+                Err(unused) => reply = unused,
             }
         }
         reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
@@ -36,18 +34,10 @@ impl FuseAdapter {
         {
             match backings.reply_created(&attr(stat), &file, reply) {
                 Ok(()) => return,
-                Err((error, unused)) => {
-                    self.give_up_passthrough(&error);
-                    reply = unused;
-                }
+                Err(unused) => reply = unused,
             }
         }
-        let flags = FopenFlags::FOPEN_KEEP_CACHE;
-        reply.created(&FOREVER, &attr(stat), GENERATION, FileHandle(1), flags);
-    }
-
-    fn give_up_passthrough(&self, error: &std::io::Error) {
-        tracing::info!(%error, "FUSE passthrough is unavailable; serving all I/O through the daemon");
-        self.shared.backings.set_supported(false);
+        let (handle, flags) = (FileHandle(CREATED_HANDLE), FopenFlags::FOPEN_KEEP_CACHE);
+        reply.created(&FOREVER, &attr(stat), GENERATION, handle, flags);
     }
 }

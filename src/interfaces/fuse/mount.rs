@@ -1,7 +1,7 @@
 //! Mounting and unmounting.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use rustix::mount::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::backing::HandedBacking;
 use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
 use crate::base::dead_mount;
 use crate::base::mount_options::MountOptions;
 use crate::base::sys;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::{CallerCredentials, VolumeFs};
-use crate::volume::inode::InodeNumber;
 use crate::volume::{MountId, Volume};
 
 /// Number of FUSE worker threads per mount.
@@ -31,23 +32,6 @@ const WORKERS: usize = 4;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long requests are served between attempts to pause.
 const DRAIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Why a folder could not be mounted.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum MountError {
-    /// FUSE is not available.
-    #[error("this machine has no FUSE: {0}")]
-    NoFuse(String),
-    /// The kernel or fusermount3 refused.
-    #[error("cannot mount on {}: {why}", dir.display())]
-    Refused {
-        /// The mount point.
-        dir: PathBuf,
-        /// The reported error.
-        why: String,
-    },
-}
 
 /// A mounted volume. Call [`FuseMount::unmount`] to unmount.
 #[derive(Debug)]
@@ -59,7 +43,7 @@ pub struct FuseMount {
     shared: Arc<SharedMountState>,
     /// The `/dev/fuse` descriptor.
     device: RawFd,
-    session: Option<BackgroundSession>,
+    session: BackgroundSession,
 }
 
 /// The state that the next process needs to take over a mount.
@@ -73,98 +57,83 @@ pub struct MountHandover {
     pub device: RawFd,
     offered: u64,
     handles: u64,
-    backings: Vec<(InodeNumber, u32, u32)>,
+    backings: Vec<HandedBacking>,
 }
 
 impl FuseMount {
     /// Mounts a volume on `dir` and returns once the mount is usable.
     ///
     /// # Errors
-    /// See [`MountError`].
+    /// Fails without FUSE, or if the kernel or `fusermount3` refuses.
     pub fn new(
         volume: Arc<Volume>,
         dir: &Path,
         id: MountId,
         options: MountOptions,
         is_node_read_only: bool,
-    ) -> Result<Self, MountError> {
+    ) -> CommandResult<Self> {
         if !Path::new("/dev/fuse").exists() {
-            return Err(MountError::NoFuse("/dev/fuse does not exist".to_owned()));
+            let error = CommandError::failed("this machine has no FUSE: /dev/fuse does not exist");
+            return Err(error.hint("load the module: modprobe fuse"));
         }
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(SharedMountState {
-            is_node_read_only,
-            sync_level: options.level,
-            ..SharedMountState::default()
-        });
-        let (adapter, mut config) = adapter(&volume, id, options, &shared);
+        let source = format!("cellfs:{}", volume.name());
+        let (adapter, mut config) = adapter(volume, id, options, is_node_read_only);
         let session = if rustix::process::geteuid().is_root() {
-            let source = format!("cellfs:{}", volume.name());
             let device = mount_as_root(dir, &source, options).map_err(refused)?;
-            let acl = config.acl;
-            Session::from_fd(adapter, device, acl, config)
+            Session::from_fd(adapter.clone(), device, config.acl, config)
         } else {
-            config.mount_options = fusermount_options(format!("cellfs:{}", volume.name()), options);
+            config.mount_options = fusermount_options(source, options);
             // fusermount3 cannot replace a mount atomically.
             if dead_mount::is_dead(dir) {
                 detach(dir).map_err(refused)?;
             }
-            Session::new(adapter, dir, &config)
+            Session::new(adapter.clone(), dir, &config)
         };
         let session = session.map_err(refused)?;
-        Self::start_session(session, volume, dir, (id, options), shared)
+        Self::start_session(session, adapter, dir, id, options).map_err(refused)
     }
 
     /// Resumes a mount of the previous process on the inherited `device`.
     ///
     /// # Errors
-    /// See [`MountError`]. The mount is dead after a failure.
+    /// Fails if the kernel refuses. The mount is dead after a failure.
     pub fn take_over(
         volume: Arc<Volume>,
         id: MountId,
         handover: &MountHandover,
         device: OwnedFd,
         is_node_read_only: bool,
-    ) -> Result<Self, MountError> {
+    ) -> CommandResult<Self> {
         let (dir, options) = (handover.dir.as_path(), handover.options);
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(SharedMountState {
-            is_node_read_only,
-            sync_level: options.level,
-            ..SharedMountState::default()
-        });
+        let (adapter, config) = adapter(volume, id, options, is_node_read_only);
+        let shared = &adapter.shared;
         shared.handles.store(handover.handles, Ordering::Relaxed);
-        let (adapter, config) = adapter(&volume, id, options, &shared);
-        let session = resume::session(adapter, &device, handover.offered, config.acl, config);
+        let session = resume::session(adapter.clone(), &device, handover.offered, config);
         let session = session.map_err(refused)?;
         resume::resend(&device).map_err(refused)?;
         shared.backings.take_over(device, &handover.backings);
-        Self::start_session(session, volume, dir, (id, options), shared)
+        Self::start_session(session, adapter, dir, id, options).map_err(refused)
     }
 
+    /// Starts the threads of a session that serves a clone of `adapter`.
     fn start_session(
         session: Session<FuseAdapter>,
-        volume: Arc<Volume>,
+        adapter: FuseAdapter,
         dir: &Path,
-        (id, options): (MountId, MountOptions),
-        shared: Arc<SharedMountState>,
-    ) -> Result<Self, MountError> {
-        let refused = |e: io::Error| refused(dir, &e);
-        let device = resume::device_of(&session);
+        id: MountId,
+        options: MountOptions,
+    ) -> io::Result<Self> {
+        let (volume, shared) = (adapter.fs.volume().clone(), adapter.shared);
+        let device = session.as_fd().as_raw_fd();
         shared.device.enable_polling(device);
         shared.mount.follow(dir, options);
-        let session = session.spawn().map_err(refused)?;
-        let invalidator = KernelInvalidator::start(
-            session.notifier(),
-            (volume.clone(), id),
-            shared.events.clone(),
-        )
-        .map_err(refused)?;
+        let session = session.spawn()?;
+        let (kernel, events) = (session.notifier(), &shared.events);
+        let invalidator = KernelInvalidator::start(kernel, (volume.clone(), id), events.clone())?;
         let reader = VolumeFs::new(volume.clone(), id, true, mount_owner());
-        shared
-            .events
-            .start(reader, dir, session.notifier())
-            .map_err(refused)?;
+        events.start(reader, dir, session.notifier())?;
         let _it_is_set_once = shared.pages.set(session.notifier());
         volume.watch(id, Arc::new(invalidator));
         Ok(Self {
@@ -174,7 +143,7 @@ impl FuseMount {
             options,
             shared,
             device,
-            session: Some(session),
+            session,
         })
     }
 
@@ -249,36 +218,29 @@ impl FuseMount {
     /// Returns whether the FUSE session is running. False after an external `umount`.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.session
-            .as_ref()
-            .is_some_and(|s| !s.guard.is_finished())
+        !self.session.guard.is_finished()
     }
 
     /// Detaches the mount. Open files stay usable until closed or until the node stops.
     ///
     /// # Errors
     /// Fails if `umount2` fails.
-    pub fn unmount(mut self) -> io::Result<()> {
-        let done = if self.is_alive() && self.is_attached() {
-            detach(&self.dir)
-        } else {
-            Ok(())
+    pub fn unmount(self) -> io::Result<()> {
+        let done = match self.is_alive() && self.is_attached() {
+            true => detach(&self.dir),
+            false => Ok(()),
         };
         self.volume.unwatch(self.id);
-        if let Some(s) = self.session.take() {
-            // The session's destructor would wait for open files and unmount again, possibly
-            // hitting a newer mount.
-            std::mem::forget(s);
-        }
+        // The session's destructor would wait for open files and unmount again, possibly hitting a
+        // newer mount.
+        std::mem::forget(self.session);
         done
     }
 }
 
-fn refused(dir: &Path, e: &io::Error) -> MountError {
-    MountError::Refused {
-        dir: dir.to_owned(),
-        why: e.to_string(),
-    }
+fn refused(dir: &Path, e: &io::Error) -> CommandError {
+    CommandError::failed(format!("cannot mount on {}: {e}", dir.display()))
+        .hint("ordinary users need fusermount3: apt-get install fuse3")
 }
 
 fn mount_owner() -> CallerCredentials {
@@ -291,14 +253,19 @@ fn mount_owner() -> CallerCredentials {
 
 /// Builds the adapter and the session configuration.
 fn adapter(
-    volume: &Arc<Volume>,
+    volume: Arc<Volume>,
     id: MountId,
     options: MountOptions,
-    shared: &Arc<SharedMountState>,
+    is_node_read_only: bool,
 ) -> (FuseAdapter, Config) {
     let owner = mount_owner();
     // The kernel enforces `ro`, and a remount can lift it without telling the node.
-    let fs = VolumeFs::new(volume.clone(), id, shared.is_node_read_only, owner);
+    let fs = VolumeFs::new(volume, id, is_node_read_only, owner);
+    let shared = Arc::new(SharedMountState {
+        is_node_read_only,
+        sync_level: options.level,
+        ..SharedMountState::default()
+    });
     let mut config = Config::default();
     config.n_threads = Some(WORKERS);
     config.clone_fd = true;
@@ -306,14 +273,14 @@ fn adapter(
         true => SessionACL::All,
         false => SessionACL::Owner,
     };
-    (FuseAdapter::new(fs, shared.clone()), config)
+    (FuseAdapter { fs, shared }, config)
 }
 
 /// Detaches the mount on `dir`, even if busy or dead.
 ///
 /// # Errors
 /// Returns the error of `umount2` or `fusermount3`.
-pub fn detach(dir: &Path) -> io::Result<()> {
+fn detach(dir: &Path) -> io::Result<()> {
     match rustix::mount::unmount(dir, UnmountFlags::DETACH) {
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::PERM) => {
@@ -324,9 +291,8 @@ pub fn detach(dir: &Path) -> io::Result<()> {
             if out.status.success() {
                 return Ok(());
             }
-            Err(io::Error::other(
-                String::from_utf8_lossy(&out.stderr).trim().to_owned(),
-            ))
+            let why = String::from_utf8_lossy(&out.stderr);
+            Err(io::Error::other(why.trim()))
         }
         Err(e) => Err(e.into()),
     }
@@ -343,14 +309,10 @@ fn fusermount_options(source: String, options: MountOptions) -> Vec<MountOption>
             false => MountOption::RW,
         },
     ];
-    for (wanted, option) in [
-        (options.no_exec, MountOption::NoExec),
-        (options.no_atime, MountOption::NoAtime),
-        // `fusermount3` 3.14 rejects `nodiratime`, so the node applies that option itself.
-        (options.sync, MountOption::Sync),
-    ] {
-        out.extend(wanted.then_some(option));
-    }
+    out.extend(options.no_exec.then_some(MountOption::NoExec));
+    out.extend(options.no_atime.then_some(MountOption::NoAtime));
+    // `fusermount3` 3.14 rejects `nodiratime`, so the node applies that option itself.
+    out.extend(options.sync.then_some(MountOption::Sync));
     out
 }
 
@@ -382,20 +344,12 @@ fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<
     }
     fsconfig_create(&fs)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-    for (wanted, attribute) in [
-        (options.read_only, MountAttrFlags::MOUNT_ATTR_RDONLY),
-        (options.no_exec, MountAttrFlags::MOUNT_ATTR_NOEXEC),
-        (options.no_atime, MountAttrFlags::MOUNT_ATTR_NOATIME),
-        (options.no_dir_atime, MountAttrFlags::MOUNT_ATTR_NODIRATIME),
-    ] {
-        if wanted {
-            attributes |= attribute;
-        }
-    }
-    attach(
-        &fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?,
-        dir,
-    )?;
+    attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, options.read_only);
+    attributes.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, options.no_exec);
+    attributes.set(MountAttrFlags::MOUNT_ATTR_NOATIME, options.no_atime);
+    attributes.set(MountAttrFlags::MOUNT_ATTR_NODIRATIME, options.no_dir_atime);
+    let mount = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
+    attach(&mount, dir)?;
     Ok(device)
 }
 

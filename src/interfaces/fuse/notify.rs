@@ -93,8 +93,7 @@ impl InvalidationQueue {
 
 impl Drop for KernelInvalidator {
     fn drop(&mut self) {
-        let mut w = lock(&self.0.waiting);
-        w.ended = true;
+        lock(&self.0.waiting).ended = true;
         self.0.more.notify_all();
     }
 }

@@ -7,13 +7,15 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
+use super::FuseAdapter;
 use super::reply::fail;
 use super::requester::RequestingThread;
-use super::{FuseAdapter, SharedMountState};
 use crate::fs::{OpenAccess, OpenMode, VolumeFs};
 use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
+/// The handle from `create`.
+pub(super) const CREATED_HANDLE: u64 = 1;
 /// The handle of an appender that bypasses the page cache.
 pub(super) const UNCACHED_APPEND_HANDLE: u64 = 3;
 /// The handle of a reader whose new access time the kernel learns at the release.
@@ -27,28 +29,6 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
     flags.0 & libc::O_ACCMODE != libc::O_RDONLY
 }
 
-/// Serves open requests, on any thread.
-#[derive(Debug, Clone)]
-pub(super) struct FuseFileOpener {
-    pub(super) fs: VolumeFs,
-    pub(super) shared: Arc<SharedMountState>,
-}
-
-impl SharedMountState {
-    /// Whether a read through a handle with these flags has to update the access time.
-    pub(super) fn is_access_due(
-        &self,
-        fs: &VolumeFs,
-        ino: u64,
-        flags: OpenFlags,
-        is_dir: bool,
-    ) -> bool {
-        flags.0 & (libc::O_NOATIME | libc::O_WRONLY) == 0
-            && fs.is_access_due(ino)
-            && self.mount.records_access(is_dir)
-    }
-}
-
 /// Whether a handle has to bypass the page cache. The cache splits a write at page boundaries, and
 /// an append through another folder could land between the parts.
 pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
@@ -57,12 +37,26 @@ pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
 }
 
 impl FuseAdapter {
+    /// Whether a read through a handle with these flags has to update the access time.
+    pub(super) fn is_access_due(&self, ino: u64, flags: OpenFlags, is_dir: bool) -> bool {
+        flags.0 & (libc::O_NOATIME | libc::O_WRONLY) == 0
+            && self.fs.is_access_due(ino)
+            && self.shared.mount.records_access(is_dir)
+    }
+
+    /// Updates the access time of a file that is being read, if the time is due.
+    pub(super) fn note_read(&self, ino: u64, flags: OpenFlags) {
+        if self.is_access_due(ino, flags, false) {
+            self.fs.record_access(ino);
+        }
+    }
+
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
         // A file that became local by a rename may have handles of either mode, and keeps that mode.
         if is_local_inode(ino) || self.fs.is_local(ino) && self.shared.backings.is_used_by(ino) {
             return self.open_local(ino, writes(flags), reply);
         }
-        let (opener, thread) = (self.opener(), RequestingThread::interruptible(thread));
+        let thread = RequestingThread::interruptible(thread);
         let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
         let mut access = OpenAccess {
             write: writes(flags),
@@ -71,12 +65,11 @@ impl FuseAdapter {
         };
         // Passthrough needs a copy of all content, which a truncating open would discard.
         if access.write && access.keeps_content && access.passthrough && self.fs.is_chunked(ino) {
-            access.keeps_content = !thread
-                .truncates()
-                .unwrap_or_else(|| self.fs.may_need_fetch(ino));
+            let truncates = thread.truncates();
+            access.keeps_content = !truncates.unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
-        let answer = move |_: &VolumeFs, admitted| match admitted {
-            Ok(()) => opener.open_file(ino, flags, access, reply),
+        let answer = move |this: &Self, admitted| match admitted {
+            Ok(()) => this.open_file(ino, flags, access, reply),
             Err(e) => reply.error(fail("open", ino, &e)),
         };
         if access.write && self.fs.awaits_commit(ino) {
@@ -84,17 +77,15 @@ impl FuseAdapter {
         } else if access.write && access.keeps_content && access.passthrough {
             self.run_or_defer(thread, ino, answer);
         } else {
-            answer(&self.fs, Ok(()));
+            answer(self, Ok(()));
         }
     }
-}
 
-impl FuseFileOpener {
     fn open_file(&self, ino: u64, flags: OpenFlags, access: OpenAccess, reply: ReplyOpen) {
         let uncached = FopenFlags::FOPEN_DIRECT_IO;
         let mut opened = self.fs.open_with_access(ino, access);
         if opened.is_ok() && self.fs.reveal_growth(ino, access.write) {
-            self.shared.invalidate_attributes(ino);
+            self.invalidate_attributes(ino);
             if matches!(opened, Ok(OpenMode::Cached)) {
                 opened = Ok(OpenMode::DropCache);
             }
@@ -122,7 +113,7 @@ impl FuseFileOpener {
     fn prepare_cache(&self, ino: u64, flags: OpenFlags) -> (u64, FopenFlags) {
         // Remote versions get new inodes, so the inode's cached pages stay valid.
         let keep = FopenFlags::FOPEN_KEEP_CACHE;
-        let is_due = self.shared.is_access_due(&self.fs, ino, flags, false);
+        let is_due = self.is_access_due(ino, flags, false);
         let due = is_due.then(|| self.fs.getattr(ino).ok()).flatten();
         // Prefilling counts as a read, which is too inexact for an access time that a program set.
         let may_prefill = !writes(flags) && due.is_none_or(|s| s.attr.atime == s.attr.mtime);
@@ -143,7 +134,7 @@ impl FuseFileOpener {
             Some(stat) if stat.size <= REREAD_BYTES_MAX => (0, FopenFlags::empty()),
             Some(_) if !writes(flags) => {
                 self.fs.record_access(ino);
-                self.shared.invalidate_attributes(ino);
+                self.invalidate_attributes(ino);
                 (0, keep)
             }
             _ => (0, keep),
@@ -169,16 +160,11 @@ impl FuseFileOpener {
         };
         drop(overlay);
         // The node sees no reads of this handle. The kernel asks for the time after the first one.
-        if !write && self.shared.is_access_due(&self.fs, ino, flags, false) {
-            self.fs.record_access(ino);
+        if !write {
+            self.note_read(ino, flags);
         }
-        if let Err((e, reply)) = self
-            .shared
-            .backings
-            .reply_passthrough(ino, &file, mode, reply)
-        {
-            tracing::info!(error = %e, "FUSE passthrough is unavailable; serving all I/O through the daemon");
-            self.shared.backings.set_supported(false);
+        let backings = &self.shared.backings;
+        if let Err(reply) = backings.reply_passthrough(ino, &file, mode, reply) {
             self.fs.release(ino, write);
             let access = OpenAccess {
                 write,

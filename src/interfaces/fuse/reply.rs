@@ -5,13 +5,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyXattr, Request,
-    TimeOrNow,
+    Errno, FileAttr, FileType, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr,
+    Request, TimeOrNow,
 };
+use rustix::fs::FallocateFlags;
 
 use super::FOREVER;
 use crate::base::clock;
-use crate::fs::{AllocateMode, CallerCredentials, FsResult, InodeStat, errno};
+use crate::fs::{CallerCredentials, FsResult, InodeStat, errno};
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 
@@ -27,10 +28,9 @@ pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
 
 fn time(ns: i64) -> SystemTime {
     let d = Duration::from_nanos(ns.unsigned_abs());
-    let t = if ns >= 0 {
-        UNIX_EPOCH.checked_add(d)
-    } else {
-        UNIX_EPOCH.checked_sub(d)
+    let t = match ns >= 0 {
+        true => UNIX_EPOCH.checked_add(d),
+        false => UNIX_EPOCH.checked_sub(d),
     };
     t.unwrap_or(UNIX_EPOCH)
 }
@@ -91,17 +91,12 @@ pub(super) fn attr(s: &InodeStat) -> FileAttr {
 }
 
 /// Translates the mode of `fallocate`.
-pub(super) fn allocation_of(mode: i32) -> FsResult<AllocateMode> {
-    const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-    const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
-    match mode {
-        0 => Ok(AllocateMode::Grow),
-        libc::FALLOC_FL_KEEP_SIZE => Ok(AllocateMode::Keep),
-        PUNCH => Ok(AllocateMode::Punch),
-        libc::FALLOC_FL_ZERO_RANGE => Ok(AllocateMode::Zero),
-        ZERO_KEEP => Ok(AllocateMode::ZeroKeep),
-        _ => Err(VolumeError::Unsupported("this fallocate mode")),
-    }
+pub(super) fn allocation_of(mode: i32) -> FsResult<FallocateFlags> {
+    let flags = FallocateFlags::from_bits_retain(mode.cast_unsigned());
+    let is_supported = (FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE).contains(flags)
+        || flags == FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let unsupported = VolumeError::Unsupported("this fallocate mode");
+    is_supported.then_some(flags).ok_or(unsupported)
 }
 
 pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
@@ -112,30 +107,18 @@ pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
     }
 }
 
-/// The attributes in the reply for a name that does not exist.
-pub(super) const NO_ENTRY: InodeStat = InodeStat {
-    ino: 0,
-    kind: FileKind::File,
-    attr: crate::volume::inode::InodeAttr {
-        mode: 0,
-        uid: None,
-        gid: None,
-        mtime: 0,
-        ctime: 0,
-        atime: 0,
-    },
-    size: 0,
-    blocks: 0,
-    nlink: 0,
-    uid: 0,
-    gid: 0,
-};
-
 pub(super) const GENERATION: Generation = Generation(0);
 
 pub(super) fn reply_entry(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyEntry) {
     match r {
         Ok(s) => reply.entry(&FOREVER, &attr(&s), GENERATION),
+        Err(e) => reply.error(fail(op, ino, &e)),
+    }
+}
+
+pub(super) fn reply_attr(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyAttr) {
+    match r {
+        Ok(s) => reply.attr(&FOREVER, &attr(&s)),
         Err(e) => reply.error(fail(op, ino, &e)),
     }
 }

@@ -9,10 +9,10 @@
 //! descriptor kills the mount.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-use fuser::{Config, Session, SessionACL};
+use fuser::{Config, Session};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use super::FuseAdapter;
@@ -22,9 +22,11 @@ use crate::base::sys;
 const INIT: u32 = 26;
 const MAJOR: u32 = 7;
 const MINOR: u32 = 40;
-/// Sizes of the request header and the `FUSE_INIT` body.
-const HEAD_BYTES: usize = 40;
-const INIT_BYTES: usize = 64;
+/// The size of the `FUSE_INIT` request, and of its header in 32-bit words.
+const REQUEST_BYTES: u32 = 104;
+const HEAD_WORDS: usize = 10;
+/// `FUSE_INIT_EXT`: marks the high word of the capability flags as valid.
+const INIT_EXT: u32 = 1 << 30;
 /// `FUSE_NOTIFY_RESEND`: asks the kernel to resend unanswered requests.
 const RESEND: i32 = 7;
 
@@ -37,18 +39,13 @@ pub(super) fn session(
     adapter: FuseAdapter,
     device: &OwnedFd,
     offered: u64,
-    acl: SessionACL,
     config: Config,
 ) -> io::Result<Session<FuseAdapter>> {
-    let (ours, theirs) = socketpair(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
+    let (family, kind) = (AddressFamily::UNIX, SocketType::SEQPACKET);
+    let (ours, theirs) = socketpair(family, kind, SocketFlags::CLOEXEC, None)?;
     let mut kernel = UnixStream::from(ours);
     kernel.write_all(&encode_init_request(offered))?;
-    let session = Session::from_fd(adapter, theirs, acl, config)?;
+    let session = Session::from_fd(adapter, theirs, config.acl, config)?;
     let mut answer = [0; 256];
     if kernel.read(&mut answer)? == 0 {
         return Err(io::Error::other(
@@ -59,26 +56,13 @@ pub(super) fn session(
     Ok(session)
 }
 
-fn encode_init_request(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
-    let mut all = [0; HEAD_BYTES + INIT_BYTES];
-    let len = u32::try_from(all.len()).unwrap_or(0);
-    let halves = offered.to_le_bytes();
-    // Write the non-zero fields in native byte order, like the kernel.
-    let mut put = |at: usize, n: u32| {
-        if let Some(to) = all.get_mut(at..at + 4) {
-            to.copy_from_slice(&n.to_ne_bytes());
-        }
-    };
-    put(0, len);
-    put(4, INIT);
-    put(8, 1);
-    // FUSE_INIT_EXT in the low word marks the high word as valid.
-    let low = u32::from_le_bytes([halves[0], halves[1], halves[2], halves[3] | 1 << 6]);
-    let high = u32::from_le_bytes([halves[4], halves[5], halves[6], halves[7]]);
-    for (n, field) in [MAJOR, MINOR, 0, low, high].into_iter().enumerate() {
-        put(HEAD_BYTES + 4 * n, field);
-    }
-    all
+fn encode_init_request(offered: u64) -> Vec<u8> {
+    let (low, high) = ((offered & 0xffff_ffff) as u32, (offered >> 32) as u32);
+    let mut words = [0; REQUEST_BYTES as usize / 4];
+    words[..3].copy_from_slice(&[REQUEST_BYTES, INIT, 1]);
+    words[HEAD_WORDS..][..5].copy_from_slice(&[MAJOR, MINOR, 0, low | INIT_EXT, high]);
+    // The kernel writes in native byte order.
+    words.map(u32::to_ne_bytes).concat()
 }
 
 /// Asks the kernel to resend the requests that the previous process read but did not answer.
@@ -103,9 +87,4 @@ pub fn devices() -> io::Result<Vec<RawFd>> {
         all.extend(number.ok().filter(|_| is_fuse));
     }
     Ok(all)
-}
-
-/// Returns a session's raw descriptor.
-pub(super) fn device_of(session: &Session<FuseAdapter>) -> RawFd {
-    session.as_fd().as_raw_fd()
 }

@@ -30,8 +30,8 @@ impl FuseAdapter {
         };
         let deadline = Instant::now() + LEVEL_TIMEOUT;
         let thread = RequestingThread::killable(req.pid());
-        self.defer(&self.shared.syncers, thread, move |fs, admitted| {
-            let done = admitted.and_then(|()| fs.finish_sync(&sync, deadline));
+        self.defer(&self.shared.syncers, thread, move |this, admitted| {
+            let done = admitted.and_then(|()| this.fs.finish_sync(&sync, deadline));
             reply_empty("fsync", ino, done, reply);
         });
     }

@@ -12,7 +12,7 @@ use super::FuseAdapter;
 use super::requester::RequestingThread;
 use crate::base::interrupt;
 use crate::base::sync::lock;
-use crate::fs::VolumeFs;
+use crate::fs::FsResult;
 use crate::volume::error::VolumeError;
 
 /// How often the queue is searched for requests of interrupted programs.
@@ -99,10 +99,8 @@ impl DeferredRequestPool {
     /// Answers the queued requests of interrupted programs while all threads are waiting.
     fn answer_interrupted(&self) {
         let mut state = self.lock();
-        if state
-            .swept_at
-            .is_some_and(|at| at.elapsed() < SWEEP_INTERVAL)
-        {
+        let is_recent = |at: Instant| at.elapsed() < SWEEP_INTERVAL;
+        if state.swept_at.is_some_and(is_recent) {
             return;
         }
         state.swept_at = Some(Instant::now());
@@ -122,11 +120,11 @@ impl FuseAdapter {
         &self,
         thread: RequestingThread,
         ino: u64,
-        answer: impl FnOnce(&VolumeFs, crate::fs::FsResult<()>) + Send + 'static,
+        answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
         match self.fs.may_need_fetch(ino) {
             true => self.defer(&self.shared.waiters, thread, answer),
-            false => answer(&self.fs, Ok(())),
+            false => answer(self, Ok(())),
         }
     }
 
@@ -135,17 +133,17 @@ impl FuseAdapter {
         &self,
         pool: &DeferredRequestPool,
         thread: RequestingThread,
-        answer: impl FnOnce(&VolumeFs, crate::fs::FsResult<()>) + Send + 'static,
+        answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
-        let (fs, shared) = (self.fs.clone(), self.shared.clone());
+        let this = self.clone();
         pool.submit(thread, move |admitted| match admitted {
             true => {
-                let _inside = shared.gate.enter();
-                answer(&fs, Ok(()));
+                let _inside = this.shared.gate.enter();
+                answer(&this, Ok(()));
             }
             // A rejection runs inline, on a thread that has already entered the gate.
-            false if thread.is_interrupted() => answer(&fs, Err(VolumeError::Interrupted)),
-            false => answer(&fs, Err(VolumeError::TooManyWaiters)),
+            false if thread.is_interrupted() => answer(&this, Err(VolumeError::Interrupted)),
+            false => answer(&this, Err(VolumeError::TooManyWaiters)),
         });
     }
 }

@@ -6,10 +6,10 @@
 
 use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
 
+use super::FuseAdapter;
 use super::open::UNCACHED_APPEND_HANDLE;
 use super::reply::fail;
 use super::requester::RequestingThread;
-use super::{FuseAdapter, SharedMountState};
 use crate::fs::{FsResult, VolumeFs};
 
 /// A write request without its data.
@@ -37,26 +37,24 @@ impl WriteRequest {
     }
 }
 
-impl SharedMountState {
+impl FuseAdapter {
     /// Drops the kernel's cached attributes. Never blocks, so it is safe while serving a request.
     pub(super) fn invalidate_attributes(&self, ino: u64) {
         self.invalidate_from(ino, -1);
     }
 
     fn invalidate_from(&self, ino: u64, offset: i64) {
-        if let Some(kernel) = self.pages.get()
+        if let Some(kernel) = self.shared.pages.get()
             && let Err(error) = kernel.inval_inode(INodeNo(ino), offset, 0)
         {
             tracing::debug!(ino, %error, "the kernel refused an invalidation");
         }
     }
-}
 
-impl FuseAdapter {
     /// Removes a file's capabilities, and its set-id bits if `ids`, from the kernel's cache too.
     pub(super) fn end_privileges(&self, ino: u64, ids: bool) -> FsResult<()> {
         if self.fs.clear_privileges(ino, ids)? {
-            self.shared.invalidate_attributes(ino);
+            self.invalidate_attributes(ino);
         }
         Ok(())
     }
@@ -81,12 +79,12 @@ impl FuseAdapter {
             true => RequestingThread::default(),
             false => RequestingThread::interruptible(request.thread),
         };
-        let (data, shared) = (data.to_vec(), self.shared.clone());
-        self.defer(pool, thread, move |fs, may| {
-            let result = may.and_then(|()| request.apply(fs, &data));
+        let data = data.to_vec();
+        self.defer(pool, thread, move |this, may| {
+            let result = may.and_then(|()| request.apply(&this.fs, &data));
             if is_uncached && result.is_ok() {
                 // A reader may have cached the last page, with zeros where the new bytes are.
-                shared.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
+                this.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
             }
             finish(result);
         });

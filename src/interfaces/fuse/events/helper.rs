@@ -12,9 +12,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::script::ReplayScript;
 use crate::base::event_helper::HelperRequest;
 use crate::base::sync::lock;
+use crate::interfaces::fuse::script::ReplayScript;
 
 /// A helper that takes longer for one call is replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::ChangeBatch;
 use crate::model::record::model::FileKind;
-use crate::volume::name_change::NameChange;
+use crate::volume::name_change::{NameChange, NamedFile};
 
 /// What happened at the name of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +18,11 @@ pub(super) enum WatchEvent<'a> {
     Created,
     Written,
     Retouched,
+}
+
+/// Returns whether a name has a file of the given kind.
+pub(super) fn has_kind(file: Option<NamedFile>, kind: FileKind) -> bool {
+    file.is_some_and(|file| file.kind == kind)
 }
 
 /// Returns the events of a batch. `depth` gives the number of directories above a name.
@@ -38,9 +43,7 @@ pub(super) fn plan_events(
         if let Some(to) = target {
             events.push((change, WatchEvent::MovedTo(to)));
             moved.insert((to.dir, &to.name));
-        } else if change
-            .after
-            .is_some_and(|after| after.kind == FileKind::File && before.kind == FileKind::File)
+        } else if has_kind(change.before, FileKind::File) && has_kind(change.after, FileKind::File)
         {
             continue;
         } else {

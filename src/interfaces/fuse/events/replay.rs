@@ -12,12 +12,12 @@ use std::path::Path;
 
 use fuser::{INodeNo, Notifier};
 
-use super::plan::{WatchEvent, plan_events};
-use super::script::ScriptedEntry;
-use super::{ChangeBatch, NameKey, WatchEvents};
+use super::plan::{WatchEvent, has_kind, plan_events};
+use super::{ChangeBatch, WatchEvents};
 use crate::base::event_helper::{HelperCall, HelperPath, HelperRequest};
 use crate::base::name::EntryName;
 use crate::fs::VolumeFs;
+use crate::interfaces::fuse::script::{NameKey, ScriptedEntry};
 use crate::model::record::model::FileKind;
 use crate::volume::inode::{InodeNumber, ROOT_INO};
 use crate::volume::name_change::NameChange;
@@ -66,20 +66,16 @@ impl<'a> EventReplayer<'a> {
         if watched.is_empty() {
             return self.events.helper.stop(&self.events.script);
         }
-        self.former_names = batch
-            .iter()
-            .filter_map(|(key, c)| Some((c.old_ino?, key.clone())))
-            .collect();
-        for (ino, key) in self
-            .former_names
-            .iter()
-            .filter(|(ino, _)| watched.contains(ino))
-        {
-            self.watched_at.entry(key.clone()).or_default().insert(*ino);
+        let former = |(key, c): (&NameKey, &NameChange)| Some((c.old_ino?, key.clone()));
+        self.former_names = batch.iter().filter_map(former).collect();
+        for (ino, key) in &self.former_names {
+            if watched.contains(ino) {
+                self.watched_at.entry(key.clone()).or_default().insert(*ino);
+            }
         }
         let depth = |c: &NameChange| {
-            self.path_to(c, &mut Vec::new())
-                .map_or(0, |path| path.dirs.len())
+            let path = self.path_to(c, &mut Vec::new());
+            path.map_or(0, |path| path.dirs.len())
         };
         for (change, event) in plan_events(&batch, depth) {
             if let Err(error) = self.raise(change, event, watched) {
@@ -109,30 +105,24 @@ impl<'a> EventReplayer<'a> {
                 self.fs.peek(to.dir, &to.name);
                 if is_watched || watched.contains(&to.dir) {
                     self.raise_move(change, to, &inodes)?;
-                    self.watched_at
-                        .entry(key_of(to))
-                        .or_default()
-                        .extend(inodes);
+                    let watchers = self.watched_at.entry(key_of(to)).or_default();
+                    watchers.extend(inodes);
                 }
                 Ok(())
             }
             _ if !is_watched => Ok(()),
             WatchEvent::Removed => self.raise_removal(change, inodes),
             WatchEvent::Created => {
-                let is_dir = change.after.is_some_and(|file| file.kind == FileKind::Dir);
-                let call = if is_dir {
-                    HelperCall::CreateDir
-                } else {
-                    HelperCall::CreateFile
+                let call = match has_kind(change.after, FileKind::Dir) {
+                    true => HelperCall::CreateDir,
+                    false => HelperCall::CreateFile,
                 };
-                self.call(change, call, vec![(key_of(change), ScriptedEntry::Absent)])
-                    .map(drop)
+                self.call_on(change, &call, ScriptedEntry::Absent).map(drop)
             }
-            WatchEvent::Written => self.raise_in_place(
-                change,
-                &inodes,
-                &[HelperCall::Modify, HelperCall::CloseWrite],
-            ),
+            WatchEvent::Written => {
+                let calls = [HelperCall::Modify, HelperCall::CloseWrite];
+                self.raise_in_place(change, &inodes, &calls)
+            }
             WatchEvent::Retouched => self.raise_in_place(change, &inodes, &[HelperCall::Retouch]),
         }
     }
@@ -143,9 +133,8 @@ impl<'a> EventReplayer<'a> {
         to: &NameChange,
         inodes: &BTreeSet<InodeNumber>,
     ) -> io::Result<()> {
-        let source = inodes
-            .first()
-            .map_or_else(|| placeholder_for(from), |ino| ScriptedEntry::Former(*ino));
+        let former = inodes.first().copied().map(ScriptedEntry::Former);
+        let source = former.unwrap_or_else(|| placeholder_for(from));
         let mut names = vec![(key_of(from), source), (key_of(to), ScriptedEntry::Absent)];
         match self.path_to(to, &mut names) {
             Some(target) => self.call(from, HelperCall::MoveTo(target), names).map(drop),
@@ -154,27 +143,17 @@ impl<'a> EventReplayer<'a> {
     }
 
     fn raise_removal(&self, change: &NameChange, inodes: BTreeSet<InodeNumber>) -> io::Result<()> {
-        let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
-        let call = if is_dir {
-            HelperCall::RemoveDir
-        } else {
-            HelperCall::RemoveFile
+        let call = match has_kind(change.before, FileKind::Dir) {
+            true => HelperCall::RemoveDir,
+            false => HelperCall::RemoveFile,
         };
         let mut is_raised = false;
         // The kernel marks a removed inode as dead, so only an inode that is gone for good will do.
         for ino in inodes.into_iter().filter(|ino| self.fs.retire_inode(*ino)) {
-            is_raised |= self.call(
-                change,
-                call.clone(),
-                vec![(key_of(change), ScriptedEntry::Former(ino))],
-            )?;
+            is_raised |= self.call_on(change, &call, ScriptedEntry::Former(ino))?;
         }
         if !is_raised {
-            self.call(
-                change,
-                call,
-                vec![(key_of(change), placeholder_for(change))],
-            )?;
+            self.call_on(change, &call, placeholder_for(change))?;
         }
         Ok(())
     }
@@ -200,22 +179,27 @@ impl<'a> EventReplayer<'a> {
             };
             targets.push(current.is_some_and(is_program).then_some(placeholder));
         }
-        for (target, call) in targets
-            .iter()
-            .flat_map(|t| calls.iter().map(move |call| (t, call)))
-        {
-            let names = target
-                .iter()
-                .map(|entry| (key_of(change), *entry))
-                .collect();
-            // The real file refuses the call if it is read-only or open in passthrough mode.
-            if !self.call(change, call.clone(), names)?
-                && change.after.is_some_and(|file| file.kind == FileKind::File)
-            {
-                self.call(change, call.clone(), vec![(key_of(change), placeholder)])?;
+        for target in targets {
+            for call in calls {
+                let names = Vec::from_iter(target.map(|entry| (key_of(change), entry)));
+                let is_raised = self.call(change, call.clone(), names)?;
+                // The real file refuses the call if it is read-only or open in passthrough mode.
+                if !is_raised && has_kind(change.after, FileKind::File) {
+                    self.call_on(change, call, placeholder)?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::call`], while the helper finds `entry` at the name of the change.
+    fn call_on(
+        &self,
+        change: &NameChange,
+        call: &HelperCall,
+        entry: ScriptedEntry,
+    ) -> io::Result<bool> {
+        self.call(change, call.clone(), vec![(key_of(change), entry)])
     }
 
     /// Has the helper make a call while `names` are scripted. Returns whether the call succeeded.
@@ -253,8 +237,8 @@ impl<'a> EventReplayer<'a> {
             tracing::debug!(?request.call, name = %change.name, ?answer, "an inotify event was not raised");
         }
         // If a program has just created the old name, the kernel moved that file's entry instead.
-        let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
-        if matches!(request.call, HelperCall::MoveTo(_)) && !is_dir {
+        if matches!(request.call, HelperCall::MoveTo(_)) && !has_kind(change.before, FileKind::Dir)
+        {
             self.forget_entries(&names);
         }
         script.set_entries(Vec::new());
@@ -263,10 +247,9 @@ impl<'a> EventReplayer<'a> {
 
     fn forget_entries(&self, names: &ScriptedNames) {
         for ((dir, name), _) in names {
+            let name = OsStr::from_bytes(name.as_bytes());
             // The kernel refuses if it has no such entry, which is just as good.
-            let _ = self
-                .kernel
-                .inval_entry(INodeNo(*dir), OsStr::from_bytes(name.as_bytes()));
+            let _ = self.kernel.inval_entry(INodeNo(*dir), name);
         }
     }
 
@@ -276,10 +259,8 @@ impl<'a> EventReplayer<'a> {
         while dir != ROOT_INO && dirs.len() < DEPTH_MAX {
             let (parent, name) = self.fs.place_of(dir).or_else(|| {
                 // The directory's removal or move may still wait for the next batch.
-                let unnamed = (
-                    ROOT_INO,
-                    EntryName::new(format!(".cellfs-unnamed-{dir}")).ok()?,
-                );
+                let name = EntryName::new(format!(".cellfs-unnamed-{dir}")).ok()?;
+                let unnamed = (ROOT_INO, name);
                 let former = self.former_names.get(&dir).unwrap_or(&unnamed);
                 names.push((former.clone(), ScriptedEntry::Former(dir)));
                 Some(former.clone())
@@ -300,10 +281,8 @@ fn key_of(change: &NameChange) -> NameKey {
 }
 
 fn placeholder_for(change: &NameChange) -> ScriptedEntry {
-    let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
-    ScriptedEntry::Placeholder(if is_dir {
-        FileKind::Dir
-    } else {
-        FileKind::File
-    })
+    match has_kind(change.before, FileKind::Dir) {
+        true => ScriptedEntry::Placeholder(FileKind::Dir),
+        false => ScriptedEntry::Placeholder(FileKind::File),
+    }
 }

@@ -34,11 +34,8 @@ pub(super) fn watched_inodes(device: u64) -> HashSet<InodeNumber> {
 
 fn inotify_descriptors(pid: u32) -> rustix::io::Result<Vec<u32>> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let mut dir = Dir::new(rustix::fs::open(
-        format!("/proc/{pid}/fd"),
-        flags,
-        Mode::empty(),
-    )?)?;
+    let fds = rustix::fs::open(format!("/proc/{pid}/fd"), flags, Mode::empty())?;
+    let mut dir = Dir::new(fds)?;
     let mut found = Vec::new();
     while let Some(Ok(entry)) = dir.read() {
         if let Ok(fd) = entry.file_name().to_string_lossy().parse()

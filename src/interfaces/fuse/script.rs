@@ -14,18 +14,22 @@ use std::time::Duration;
 
 use fuser::{Errno, FopenFlags, ReplyAttr, ReplyEntry, Request};
 
-use super::NameKey;
+use super::FOREVER;
+use super::reply::{GENERATION, attr, fail};
+use crate::base::name::EntryName;
 use crate::base::sync::lock;
 use crate::fs::{InodeStat, VolumeFs};
-use crate::interfaces::fuse::reply::{GENERATION, attr, fail};
 use crate::model::record::model::FileKind;
 use crate::volume::inode::InodeNumber;
 
 /// The handle of a file that the helper opens. The release does not name the process.
-pub(in crate::interfaces::fuse) const HELPER_HANDLE: u64 = 1 << 31;
+pub(super) const HELPER_HANDLE: u64 = 1 << 31;
 /// The helper's open neither drops cached pages nor keeps other programs from passthrough.
-pub(in crate::interfaces::fuse) const OPEN_FLAGS: FopenFlags =
+pub(super) const OPEN_FLAGS: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_DIRECT_IO);
+
+/// A name in a directory.
+pub(super) type NameKey = (InodeNumber, EntryName);
 
 /// What the helper finds at a name.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +43,7 @@ pub(super) enum ScriptedEntry {
 
 /// The helper's process id, and the names that are scripted for its current call.
 #[derive(Debug, Default)]
-pub(in crate::interfaces::fuse) struct ReplayScript {
+pub(super) struct ReplayScript {
     helper: AtomicU32,
     entries: Mutex<Vec<(NameKey, ScriptedEntry)>>,
 }
@@ -55,32 +59,27 @@ impl ReplayScript {
     }
 
     /// Returns whether a request comes from the helper, and so must change nothing.
-    pub(in crate::interfaces::fuse) fn is_helper(&self, request: &Request) -> bool {
+    pub(super) fn is_helper(&self, request: &Request) -> bool {
         request.pid() != 0 && request.pid() == self.helper.load(Ordering::SeqCst)
     }
 
     fn entry(&self, dir: InodeNumber, name: &OsStr) -> Option<ScriptedEntry> {
         let entries = lock(&self.entries);
-        let found = entries
-            .iter()
-            .find(|((d, n), _)| *d == dir && n.as_bytes() == name.as_bytes());
+        let is_match = |(d, n): &NameKey| *d == dir && n.as_bytes() == name.as_bytes();
+        let found = entries.iter().find(|(key, _)| is_match(key));
         found.map(|(_, entry)| *entry)
     }
 
     /// Returns how long the kernel may cache a name from a listing.
-    pub(in crate::interfaces::fuse) fn entry_ttl(
-        &self,
-        dir: InodeNumber,
-        name: &OsStr,
-    ) -> Duration {
+    pub(super) fn entry_ttl(&self, dir: InodeNumber, name: &OsStr) -> Duration {
         match self.entry(dir, name) {
             Some(_) => Duration::ZERO,
-            None => crate::interfaces::fuse::FOREVER,
+            None => FOREVER,
         }
     }
 
     /// Answers the lookup of a scripted name. Hands the reply back for any other name.
-    pub(in crate::interfaces::fuse) fn lookup(
+    pub(super) fn lookup(
         &self,
         fs: &VolumeFs,
         request: &Request,
@@ -109,28 +108,14 @@ impl ReplayScript {
 }
 
 /// Answers with an inode that the kernel drops at the next use of the name.
-pub(in crate::interfaces::fuse) fn reply_placeholder(
-    fs: &VolumeFs,
-    kind: FileKind,
-    reply: ReplyEntry,
-) {
-    let stat: InodeStat = fs.placeholder(kind);
-    reply.entry_with_ttls(
-        &crate::interfaces::fuse::FOREVER,
-        &Duration::ZERO,
-        &attr(&stat),
-        GENERATION,
-    );
+pub(super) fn reply_placeholder(fs: &VolumeFs, kind: FileKind, reply: ReplyEntry) {
+    let attr = attr(&fs.placeholder(kind));
+    reply.entry_with_ttls(&FOREVER, &Duration::ZERO, &attr, GENERATION);
 }
 
 /// Answers the helper's `mkdir`. A process may already work in the real directory, whose kernel
 /// entry this answer attaches again.
-pub(in crate::interfaces::fuse) fn reply_directory(
-    fs: &VolumeFs,
-    dir: InodeNumber,
-    name: &OsStr,
-    reply: ReplyEntry,
-) {
+pub(super) fn reply_directory(fs: &VolumeFs, dir: InodeNumber, name: &OsStr, reply: ReplyEntry) {
     match fs.lookup(dir, name.as_bytes()) {
         Ok(Some(stat)) if stat.kind == FileKind::Dir => {
             return reply.entry(&Duration::ZERO, &attr(&stat), GENERATION);
@@ -142,11 +127,7 @@ pub(in crate::interfaces::fuse) fn reply_directory(
 }
 
 /// Answers the helper's `setattr` with the attributes as they are.
-pub(in crate::interfaces::fuse) fn reply_unchanged(
-    fs: &VolumeFs,
-    ino: InodeNumber,
-    reply: ReplyAttr,
-) {
+pub(super) fn reply_unchanged(fs: &VolumeFs, ino: InodeNumber, reply: ReplyAttr) {
     let stat = fs.getattr(ino).unwrap_or_else(|_| InodeStat {
         ino,
         ..fs.placeholder(FileKind::File)
