@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use self::StreamCopyError::{File, Socket};
 use super::failure::{CommandError, CommandResult};
 
 /// Maximum frame size.
@@ -119,13 +120,11 @@ pub(super) fn send_file(from: &mut dyn Read, to: &mut impl Write) -> Result<(), 
         let n = match from.read(&mut buffer) {
             Ok(n) => n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-            Err(e) => return Err(StreamCopyError::File(e)),
+            Err(e) => return Err(File(e)),
         };
-        let part = buffer.get(..n).unwrap_or_default();
-        let sent = to
-            .write_all(&prefix(part))
-            .and_then(|()| to.write_all(part));
-        sent.map_err(StreamCopyError::Socket)?;
+        let part = &buffer[..n];
+        to.write_all(&prefix(part)).map_err(Socket)?;
+        to.write_all(part).map_err(Socket)?;
         if n == 0 {
             return Ok(());
         }
@@ -140,15 +139,14 @@ pub(super) fn receive_file(
     let mut buffer = Vec::new();
     loop {
         let mut len = [0; 4];
-        from.read_exact(&mut len).map_err(StreamCopyError::Socket)?;
-        let len = length(len).map_err(StreamCopyError::Socket)?;
+        from.read_exact(&mut len).map_err(Socket)?;
+        let len = length(len).map_err(Socket)?;
         if len == 0 {
             return Ok(());
         }
         buffer.resize(len, 0);
-        from.read_exact(&mut buffer)
-            .map_err(StreamCopyError::Socket)?;
-        to.write_all(&buffer).map_err(StreamCopyError::File)?;
+        from.read_exact(&mut buffer).map_err(Socket)?;
+        to.write_all(&buffer).map_err(File)?;
     }
 }
 
@@ -211,6 +209,6 @@ mod tests {
         let long = u32::MAX.to_le_bytes();
         assert!(ControlFrameReader::new(&long[..]).next().await.is_err());
         let drained = receive_file(&mut &long[..], &mut io::sink());
-        assert!(matches!(drained, Err(StreamCopyError::Socket(_))));
+        assert!(matches!(drained, Err(Socket(_))));
     }
 }

@@ -1,6 +1,7 @@
 //! The blocking client for the control socket. Commands have no async runtime.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::ErrorKind::{ConnectionRefused, NotADirectory, NotFound};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,10 +32,7 @@ impl ControlClient {
     pub fn connect(state: &Path) -> CommandResult<Self> {
         Self::try_connect(state)?.ok_or_else(|| {
             let arg = state.display();
-            CommandError::new(
-                CommandExitCode::Unreachable,
-                format!("no node runs on state {arg}"),
-            )
+            CommandError::unreachable(format!("no node runs on state {arg}"))
             .hint(format!(
                 "start one: cellfs mount DIR --state {arg} (commands find their node by --state DIR or CELLFS_STATE)"
             ))
@@ -51,16 +49,12 @@ impl ControlClient {
                 state: state.to_owned(),
                 stream: BufReader::new(stream),
             })),
-            Err(e) => match e.kind() {
-                io::ErrorKind::NotFound
-                | io::ErrorKind::ConnectionRefused
-                | io::ErrorKind::NotADirectory => Ok(None),
-                _ => Err(CommandError::new(
-                    CommandExitCode::Unreachable,
-                    format!("the node on state {} cannot be asked: {e}", state.display()),
-                )
-                .hint("run the command as the user who runs the node")),
-            },
+            Err(e) if matches!(e.kind(), NotFound | ConnectionRefused | NotADirectory) => Ok(None),
+            Err(e) => {
+                let what = format!("the node on state {} cannot be asked: {e}", state.display());
+                let hint = "run the command as the user who runs the node";
+                Err(CommandError::unreachable(what).hint(hint))
+            }
         }
     }
 
@@ -142,10 +136,8 @@ impl ControlClient {
     }
 
     fn read_answer<T: DeserializeOwned>(&mut self) -> CommandResult<T> {
-        let mut line = Vec::new();
-        let mut bounded = (&mut self.stream).take(LINE_BYTES_MAX as u64);
-        match bounded.read_until(b'\n', &mut line) {
-            Ok(_) if line.ends_with(b"\n") => lines::decode_answer(&line),
+        match lines::read_line(&mut self.stream, LINE_BYTES_MAX) {
+            Ok(line) if line.ends_with(b"\n") => lines::decode_answer(&line),
             Ok(_) => Err(self.no_response_error(&io::ErrorKind::UnexpectedEof.into())),
             Err(e) => Err(self.no_response_error(&e)),
         }
@@ -160,11 +152,8 @@ impl ControlClient {
             _ => e.to_string(),
         };
         let state = self.state.display();
-        CommandError::new(
-            CommandExitCode::Unreachable,
-            format!("the node on state {state} does not answer: {why}"),
-        )
-        .hint(format!("its log is {state}/log"))
+        let what = format!("the node on state {state} does not answer: {why}");
+        CommandError::unreachable(what).hint(format!("its log is {state}/log"))
     }
 }
 

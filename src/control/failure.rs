@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 #[serde(from = "u8", into = "u8")]
 pub enum CommandExitCode {
     /// Success.
-    Ok,
+    Ok = 0,
     /// The operation failed.
-    Failed,
+    Failed = 1,
     /// The command line or the configuration is wrong.
-    Usage,
+    Usage = 2,
     /// The output pipe was closed.
-    BrokenPipe,
+    BrokenPipe = 3,
     /// No node answers for this state directory.
-    Unreachable,
+    Unreachable = 4,
     /// The cell refused: token, ticket or certificate.
-    Refused,
+    Refused = 5,
     /// The health check says yellow.
-    Yellow,
+    Yellow = 6,
     /// The health check says red.
-    Red,
+    Red = 7,
     /// A bug in cellfs.
-    Bug,
+    Bug = 70,
 }
 
 impl CommandExitCode {
@@ -48,17 +48,7 @@ impl CommandExitCode {
     /// Returns the numeric exit status.
     #[must_use]
     pub fn number(self) -> u8 {
-        match self {
-            Self::Ok => 0,
-            Self::Failed => 1,
-            Self::Usage => 2,
-            Self::BrokenPipe => 3,
-            Self::Unreachable => 4,
-            Self::Refused => 5,
-            Self::Yellow => 6,
-            Self::Red => 7,
-            Self::Bug => 70,
-        }
+        self as u8
     }
 }
 
@@ -71,11 +61,8 @@ impl From<CommandExitCode> for u8 {
 impl From<u8> for CommandExitCode {
     /// Maps an unknown number, for example from a newer node, to `Failed`.
     fn from(n: u8) -> Self {
-        Self::TABLE
-            .iter()
-            .map(|(c, _)| *c)
-            .find(|c| c.number() == n)
-            .unwrap_or(Self::Failed)
+        let mut codes = Self::TABLE.into_iter().map(|(code, _)| code);
+        codes.find(|it| it.number() == n).unwrap_or(Self::Failed)
     }
 }
 
@@ -119,6 +106,12 @@ impl CommandError {
     #[must_use]
     pub fn refused(what: impl fmt::Display) -> Self {
         Self::new(CommandExitCode::Refused, what)
+    }
+
+    /// Creates an error for a node that cannot be asked.
+    #[must_use]
+    pub fn unreachable(what: impl fmt::Display) -> Self {
+        Self::new(CommandExitCode::Unreachable, what)
     }
 
     /// Creates an error for a bug in cellfs.

@@ -1,4 +1,6 @@
-//! The JSON lines of the control protocol, in both directions. All functions are pure.
+//! The JSON lines of the control protocol, in both directions.
+
+use std::io::{self, BufRead, Read};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -41,6 +43,13 @@ pub(super) enum ProgressUpdate<P, A> {
     /// The node is still working. Null until the handler has reported progress.
     Waiting(Option<P>),
     Done(A),
+}
+
+/// Reads a line with its newline, or else what there is within `bytes_max`.
+pub(super) fn read_line(from: &mut impl BufRead, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    from.take(bytes_max as u64).read_until(b'\n', &mut line)?;
+    Ok(line)
 }
 
 pub(super) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::failure::{CommandError, CommandExitCode};
+use super::failure::CommandError;
 use crate::base::durable;
 
 /// Exclusive ownership of a state directory. Released on drop or process exit, so no stale lock
@@ -42,7 +42,7 @@ pub enum StateLockError {
 
 impl From<StateLockError> for CommandError {
     fn from(e: StateLockError) -> Self {
-        let f = Self::new(CommandExitCode::Failed, &e);
+        let f = Self::failed(&e);
         match e {
             StateLockError::InUse { dir, .. } => f.hint(format!(
                 "cellfs status --state {0} shows that node; choose another --state DIR for a second one",
@@ -75,10 +75,8 @@ impl StateLock {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(StateLockError::InUse {
-                    dir: dir.to_owned(),
-                    pid: read_pid(&mut file),
-                });
+                let (dir, pid) = (dir.to_owned(), read_pid(&mut file));
+                return Err(StateLockError::InUse { dir, pid });
             }
             Err(e) => return Err(io(e.into())),
         }

@@ -7,7 +7,7 @@
 //! Invariants: exactly one outcome, ready or failed, is reported. A slow or dead starter never
 //! blocks the node. If the starter exits before the node is ready, the node stops.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufReader, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::failure::{CommandError, CommandResult};
-use super::lines::LINE_BYTES_MAX;
+use super::lines::{LINE_BYTES_MAX, read_line};
 
 /// Maximum number of lines queued for a slow starter. Further progress lines are dropped.
 const LINES_QUEUED: usize = 64;
@@ -105,9 +105,7 @@ pub struct ReadinessReporter {
 
 impl std::fmt::Debug for ReadinessReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReadinessReporter")
-            .field("reported", &self.reported)
-            .finish_non_exhaustive()
+        f.debug_struct("ReadinessReporter").finish_non_exhaustive()
     }
 }
 
@@ -262,12 +260,9 @@ fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
 /// Reads replies, and stops the node if the starter exits too early.
 fn read_replies(stream: UnixStream, replies: &SyncSender<ConfirmReply>, ended: &AtomicBool) {
     let mut read = BufReader::new(stream);
-    loop {
-        let mut line = Vec::new();
-        let got = (&mut read).take(4096).read_until(b'\n', &mut line);
-        if !matches!(got, Ok(n) if n > 0) {
-            break;
-        }
+    while let Ok(line) = read_line(&mut read, 4096)
+        && !line.is_empty()
+    {
         if let Ok(reply) = serde_json::from_slice(&line)
             && replies.try_send(reply).is_err()
         {
@@ -364,11 +359,7 @@ impl StartupWatcher {
     /// # Errors
     /// Fails on a socket error.
     pub fn next_event(&mut self) -> io::Result<Option<StartupEvent>> {
-        let mut line = Vec::new();
-        let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
-        (&mut self.stream)
-            .take(limit)
-            .read_until(b'\n', &mut line)?;
+        let line = read_line(&mut self.stream, LINE_BYTES_MAX)?;
         Ok(serde_json::from_slice(&line).ok())
     }
 

@@ -52,10 +52,7 @@ impl ControlServer {
     /// Answers requests until `stop`.
     pub async fn run(self: Arc<Self>, table: Arc<CommandTable>, stop: CancellationToken) {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        loop {
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
-                return;
-            };
+        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
                 a = self.listener.accept() => a,
@@ -90,8 +87,8 @@ async fn serve(stream: UnixStream, table: &CommandTable) -> io::Result<()> {
     let mut connection = BufReader::new(stream);
     loop {
         let mut line = Vec::new();
-        let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
-        let mut bounded = (&mut connection).take(limit);
+
+        let mut bounded = (&mut connection).take(LINE_BYTES_MAX as u64);
         let got = tokio::time::timeout(IDLE_TIMEOUT, bounded.read_until(b'\n', &mut line)).await;
         let Ok(got) = got else { return Ok(()) };
         if got? == 0 {

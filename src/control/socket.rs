@@ -19,17 +19,14 @@ impl SocketPath {
     /// Uses the plain path if short enough, and otherwise a path through an open descriptor of
     /// `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
-        let plain = dir.join(name);
-        if plain.as_os_str().len() <= 107 {
-            return Ok(Self {
-                path: plain,
-                _dir: None,
-            });
+        let (mut path, mut open_dir) = (dir.join(name), None);
+        if path.as_os_str().len() > 107 {
+            let descriptor = open_dir.insert(File::open(dir)?).as_raw_fd();
+            path = format!("/proc/self/fd/{descriptor}/{name}").into();
         }
-        let file = File::open(dir)?;
         Ok(Self {
-            path: PathBuf::from(format!("/proc/self/fd/{}/{name}", file.as_raw_fd())),
-            _dir: Some(file),
+            path,
+            _dir: open_dir,
         })
     }
 
