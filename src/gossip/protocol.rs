@@ -230,7 +230,7 @@ impl GossipProtocol {
         }
         match postcard::from_bytes(&payload.body) {
             Ok(BroadcastBody::Delta(delta)) => self.hear_broadcast_delta(sender, delta, now),
-            Ok(message) => self.hear_message(payload, message, is_new),
+            Ok(BroadcastBody::Message(message)) => self.hear_message(payload, message, is_new),
             Err(_) => self.metrics.malformed_frames += 1,
         }
     }

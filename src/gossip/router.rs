@@ -43,7 +43,7 @@ const ANNOUNCE_WEIGHT: u64 = 256 << 10;
 const BACKLOG_WEIGHT_MAX: u64 = 2 << 20;
 
 /// The timers of a router.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RouterTiming {
     /// The time between statuses on an idle link, and between the rounds of the tree.
     pub(crate) interval: Duration,
@@ -132,7 +132,7 @@ struct MissingBroadcast {
 }
 
 /// One node's part of the broadcast protocol.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BroadcastRouter {
     own_key: u64,
     timing: RouterTiming,
@@ -157,16 +157,8 @@ impl BroadcastRouter {
         Self {
             own_key,
             timing,
-            links: BTreeMap::new(),
-            tree: None,
-            seen: SeenBroadcasts::default(),
-            log: BroadcastLog::default(),
-            missing: BTreeMap::new(),
-            fetches: VecDeque::new(),
             next_status: timing.interval,
-            next_round: Duration::ZERO,
-            round_position: 0,
-            outbox: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -230,7 +222,7 @@ impl BroadcastRouter {
         let is_pushed = !is_fetched || draw.is_multiple_of(FETCHERS_PER_PUSH);
         holders.extend(from);
         // An author without a parent is not in the tree yet.
-        let is_attached = |tree: &TreePosition| tree.is_root() || tree.parent.is_some();
+        let is_attached = |tree: &TreePosition| tree.is_root || tree.parent.is_some();
         let tree = self.tree.as_ref();
         let tree = tree.filter(|tree| from.is_some() || is_attached(tree));
         for (&peer, link) in &self.links {
@@ -368,7 +360,7 @@ impl BroadcastRouter {
         let interval = self.timing.interval;
         self.round_position = self.log.end();
         self.next_status = match &mut self.tree {
-            Some(tree) if tree.is_root() => {
+            Some(tree) if tree.is_root => {
                 if now >= self.next_round {
                     tree.start_round();
                     self.next_round = now + interval;

@@ -297,14 +297,12 @@ impl<I: RecordIdentity> StateTable<I> {
 
     /// Returns the request for what this node lacks of a member.
     pub(crate) fn request(&self, key: u64) -> DigestEntry {
-        let entry = self.entry(key);
+        let mut entry = self.entry(key);
         // News about the local node is from another process, so only the whole record helps.
-        let version = if key == self.own_key {
-            0
-        } else {
-            entry.version
-        };
-        DigestEntry { version, ..entry }
+        if key == self.own_key {
+            entry.version = 0;
+        }
+        entry
     }
 
     /// Returns what the digest's sender lacks, and asks for what this node lacks.
@@ -313,10 +311,8 @@ impl<I: RecordIdentity> StateTable<I> {
         let theirs: BTreeMap<u64, &DigestEntry> = listed.map(|e| (e.key, e)).collect();
         let ours = theirs.values().map(|entry| (self.entry(entry.key), entry));
         let older = ours.filter(|(o, t)| (o.generation, o.version) < (t.generation, t.version));
-        let mut batch = DeltaBatch::new(
-            Vec::new(),
-            older.map(|(o, _)| self.request(o.key)).collect(),
-        );
+        let wanted = older.map(|(o, _)| self.request(o.key)).collect();
+        let mut batch = DeltaBatch::new(Vec::new(), wanted);
         let mut budget = DELTAS_BYTES_MAX;
         let ranges = digest.ranges.iter().take(BUCKETS + 1);
         for range in ranges.filter(|range| !range.is_empty()) {
@@ -427,10 +423,8 @@ impl<I: RecordIdentity> StateTable<I> {
             state,
         });
         let is_restart = true;
-        keys.map_or(DeltaEffect::Added, |keys| DeltaEffect::Changed {
-            keys,
-            is_restart,
-        })
+        let changed = |keys| DeltaEffect::Changed { keys, is_restart };
+        keys.map_or(DeltaEffect::Added, changed)
     }
 }
 

@@ -62,7 +62,6 @@ mod wire;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,12 +72,12 @@ use tokio_rustls::server::StartHandshake;
 use self::bulk_connections::BulkPool;
 use self::core::PeerContext;
 use self::events::PeerEventSender;
-use self::link::LinkRequestKind;
+use self::link::{LinkRequestKind, PeerLink};
 use self::membership_log::MemberStatus;
 use self::statement::{
-    CHAIN_MAX, ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, LeaveStatement, SignedStatement,
-    StatementBody,
+    ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, LeaveStatement, SignedStatement, StatementBody,
 };
+use self::throttle::Direction;
 use self::ticket::TICKET_NODES_MAX;
 use self::transport::QuicTransport;
 use self::tunnel::TunnelHub;
@@ -86,12 +85,13 @@ use crate::base::clock;
 use crate::base::compression::CompressionEffort;
 use crate::base::id::NodeId;
 use crate::base::rate_limits::RateLimits;
+use crate::base::sync::lock;
 use crate::network::replicated_set::SetReplica;
 
 pub use self::cell::CellMembership;
 pub use self::config::PeerConfig;
 pub use self::error::{PeerRefusal, PeersError};
-pub use self::events::{EVENTS_MAX, PeerEvent};
+pub use self::events::PeerEvent;
 pub use self::flood::ANNOUNCE_BYTES_MAX;
 pub use self::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
 pub use self::handler::PeerRequestHandler;
@@ -99,7 +99,7 @@ pub use self::hello::PROTOCOL_VERSION;
 pub use self::join::ConfirmPairing;
 pub use self::key::{NodeKey, verify};
 pub use self::members::{MemberInfo, MemberState};
-pub use self::nodeinfo::{DiscoveredNode, NodeInfo, fetch_node_info};
+pub use self::nodeinfo::{NodeInfo, fetch_node_info};
 pub use self::silence::{PeerSilent, limit_silence};
 pub use self::streams::{RecvStream, SendStream};
 pub use self::ticket::{InviteTicket, InviteToken, NodeAddr};
@@ -137,14 +137,11 @@ impl PeerNetwork {
         let transport = QuicTransport::bind(&config.key, config.listen).await?;
         let (events, from) = PeerEventSender::new();
         let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
-        let known: Vec<_> = core.with_log(|r| r.statuses().keys().copied().collect());
-        core.gossip.set_known_nodes(known.into_iter());
+        let known = core.with_log(|log| log.statuses().clone());
+        core.gossip.set_known_nodes(known.into_keys());
         // Tickets that the first release issued have no verifier yet.
-        let unused = core
-            .invites
-            .lock()
-            .await
-            .unused_terms(core.me, clock::now_ms() / 1000);
+        let now_s = clock::now_ms() / 1000;
+        let unused = core.invites.lock().await.unused_terms(core.me, now_s);
         verifier_sync::add_own(&core, unused).await;
         members::publish(&core);
         let diallers = Arc::default();
@@ -174,18 +171,6 @@ impl PeerNetwork {
         self.core.cell
     }
 
-    /// Returns the generation, a number that increases with every start.
-    #[must_use]
-    pub fn generation(&self) -> u64 {
-        self.core.generation
-    }
-
-    /// Returns the bound UDP address.
-    #[must_use]
-    pub fn local_addr(&self) -> SocketAddr {
-        self.core.transport.local_addr()
-    }
-
     /// Returns the response to the unauthenticated `GET /v1/node`. Do not add fields.
     #[must_use]
     pub fn node_info(&self) -> NodeInfo {
@@ -196,24 +181,12 @@ impl PeerNetwork {
         }
     }
 
-    /// Signs bytes with the node's key. The caller must prepend a domain separator.
-    #[must_use]
-    pub fn sign(&self, message: &[u8]) -> [u8; 64] {
-        self.core.key().sign(message)
-    }
-
     /// Signs a payload and floods it to all members.
     ///
     /// # Errors
     /// The payload is above [`ANNOUNCE_BYTES_MAX`].
     pub fn announce(&self, payload: Vec<u8>) -> Result<(), PeersError> {
-        if payload.len() > ANNOUNCE_BYTES_MAX {
-            return Err(PeersError::TooLarge {
-                what: "an announcement",
-                bytes: payload.len(),
-                max: ANNOUNCE_BYTES_MAX,
-            });
-        }
+        PeersError::check_size("an announcement", payload.len(), ANNOUNCE_BYTES_MAX)?;
         self.core.announce(payload);
         Ok(())
     }
@@ -234,7 +207,7 @@ impl PeerNetwork {
         let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await else {
             return self.open_stream(peer).await;
         };
-        Some(link.throttled((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk))))
+        Some(link.throttled(streams::of_bulk_exchange(bulk)))
     }
 
     /// Keeps the members' copies of a set in step with this node's, until the network shuts down.
@@ -260,10 +233,7 @@ impl PeerNetwork {
     #[must_use]
     pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {
         let rate = self.core.link(peer).and_then(|link| {
-            let limit = link
-                .throttle
-                .limit(throttle::Direction::Upload)
-                .map(|it| it.0);
+            let limit = link.throttle.limit(Direction::Upload).map(|it| it.0);
             link.conn.send_rate().into_iter().chain(limit).min()
         });
         CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
@@ -273,7 +243,7 @@ impl PeerNetwork {
     #[must_use]
     pub fn congestion_window(&self, peer: NodeId) -> Option<u64> {
         let link = self.core.link(peer)?;
-        let is_free = link.throttle.limit(throttle::Direction::Upload).is_none();
+        let is_free = link.throttle.limit(Direction::Upload).is_none();
         link.conn.congestion_window().filter(|_| is_free)
     }
 
@@ -281,8 +251,7 @@ impl PeerNetwork {
     #[must_use]
     pub fn may_outgrow_a_stream(&self, peer: NodeId) -> bool {
         self.core.link(peer).is_some_and(|link| {
-            !link.throttle.locality.is_local()
-                && link.throttle.limit(throttle::Direction::Download).is_none()
+            !link.throttle.locality.is_local() && link.throttle.limit(Direction::Download).is_none()
         })
     }
 
@@ -333,12 +302,8 @@ impl PeerNetwork {
     /// Returns the connected members with round-trip times, nearest first.
     #[must_use]
     pub fn connected(&self) -> Vec<(NodeId, Duration)> {
-        let mut all: Vec<_> = self
-            .core
-            .links()
-            .iter()
-            .map(|l| (l.node, l.conn.rtt().unwrap_or(Duration::MAX)))
-            .collect();
+        let describe = |link: &Arc<PeerLink>| (link.node, link.conn.rtt().unwrap_or(Duration::MAX));
+        let mut all: Vec<_> = self.core.links().iter().map(describe).collect();
         all.sort_by_key(|(_, rtt)| *rtt);
         all
     }
@@ -350,17 +315,10 @@ impl PeerNetwork {
         self.core.traffic_bytes(node)
     }
 
-    /// Returns the total bytes sent to a member.
-    #[cfg(test)]
-    pub(crate) fn sent(&self, to: NodeId) -> u64 {
-        self.traffic_bytes(to).map_or(0, |(_, sent)| sent)
-    }
-
     /// Returns a value of the node's own gossiped state.
     #[must_use]
     pub fn own_state(&self, key: &str) -> Option<String> {
-        let own = crate::base::sync::lock(&self.core.gossip.own);
-        own.get(key).cloned()
+        lock(&self.core.gossip.own).get(key).cloned()
     }
 
     /// Sets a key in the node's gossiped state.
@@ -430,25 +388,13 @@ impl PeerNetwork {
         })
     }
 
-    /// The opaque heads given to [`Self::forget`] for a forgotten node, one per statement.
-    #[must_use]
-    pub fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
-        self.core.with_log(|r| r.forgotten_heads(node))
-    }
-
-    /// Issues a ticket for `uses` nodes. Non-empty `addrs` replace the node's addresses in the
-    /// ticket.
+    /// Issues a ticket for `uses` nodes.
     ///
     /// # Errors
     /// Fails if the invite ledger cannot be written.
-    pub async fn invite(
-        &self,
-        uses: u32,
-        expires: Duration,
-        addrs: &[SocketAddr],
-    ) -> Result<InviteTicket, PeersError> {
+    pub async fn invite(&self, uses: u32, expires: Duration) -> Result<InviteTicket, PeersError> {
         let token = InviteToken::generate(self.core.me)?;
-        self.issue(token, uses, expires, addrs).await
+        self.issue(token, uses, expires).await
     }
 
     /// Issues a ticket for `uses` read-only members.
@@ -461,7 +407,7 @@ impl PeerNetwork {
         expires: Duration,
     ) -> Result<InviteTicket, PeersError> {
         let token = InviteToken::generate(self.core.me)?.into_read_only();
-        self.issue(token, uses, expires, &[]).await
+        self.issue(token, uses, expires).await
     }
 
     async fn issue(
@@ -469,7 +415,6 @@ impl PeerNetwork {
         token: InviteToken,
         uses: u32,
         expires: Duration,
-        addrs: &[SocketAddr],
     ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
         let now_s = clock::now_ms() / 1000;
@@ -481,7 +426,7 @@ impl PeerNetwork {
         verifier_sync::add_own(&self.core, terms).await;
         // This node may be switched off as soon as the ticket is printed.
         verifier_sync::offer_to_all(self.core.clone()).await;
-        Ok(self.ticket(token, expires_s, addrs))
+        Ok(self.ticket(token, expires_s))
     }
 
     /// Returns the single-use ticket printed at mount time. Reuses the previous ticket if unused
@@ -495,32 +440,29 @@ impl PeerNetwork {
         at_least: Duration,
     ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
+        let core = &self.core;
         let now_s = clock::now_ms() / 1000;
-        let mut invites = self.core.invites.lock().await;
+        let mut invites = core.invites.lock().await;
         let is_unused = |(token, _): &(InviteToken, u64)| {
-            let terms = invites.terms(&token.public(), self.core.me);
-            terms.is_some_and(|t| {
-                self.core
-                    .with_log(|r| r.ticket_users(t.serial()).is_empty())
-            })
+            let terms = invites.terms(&token.public(), core.me);
+            terms.is_some_and(|it| core.with_log(|log| log.ticket_users(it.serial()).is_empty()))
         };
         let shown = invites.default_ticket(now_s.saturating_add(at_least.as_secs()));
         let (token, expires_s) = match shown.filter(is_unused) {
             Some(shown) => shown,
             None => {
-                let token = InviteToken::generate(self.core.me)?;
+                let token = InviteToken::generate(core.me)?;
                 let expires_s = now_s.saturating_add(expires.as_secs());
                 invites.issue(token, 1, expires_s, now_s).await?;
                 invites.set_default_ticket(token).await?;
-                let terms = invites.terms(&token.public(), self.core.me);
-                verifier_sync::add_own(&self.core, terms).await;
-                self.core
-                    .spawn(verifier_sync::offer_to_all(self.core.clone()));
+                let terms = invites.terms(&token.public(), core.me);
+                verifier_sync::add_own(core, terms).await;
+                core.spawn(verifier_sync::offer_to_all(core.clone()));
                 (token, expires_s)
             }
         };
         drop(invites);
-        Ok(self.ticket(token, expires_s, &[]))
+        Ok(self.ticket(token, expires_s))
     }
 
     fn refuse_if_read_only(&self) -> Result<(), PeersError> {
@@ -532,43 +474,20 @@ impl PeerNetwork {
 
     fn may_invite(&self) -> Result<(), PeersError> {
         self.refuse_if_read_only()?;
-        let core = &self.core;
-        if core.with_log(|r| r.depth(core.me).is_none_or(|d| d >= CHAIN_MAX)) {
-            return Err(PeerRefusal::ChainTooLong.into());
-        }
-        Ok(())
+        Ok(self.core.check_chain_length()?)
     }
 
-    fn ticket(&self, token: InviteToken, expires_s: u64, addrs: &[SocketAddr]) -> InviteTicket {
+    fn ticket(&self, token: InviteToken, expires_s: u64) -> InviteTicket {
         let core = &self.core;
-        let own = if addrs.is_empty() {
-            core.own_addrs()
-        } else {
-            addrs.to_vec()
-        };
-        let mut nodes = vec![
-            NodeAddr {
-                node: core.me,
-                addrs: own,
-            }
-            .bounded(),
-        ];
         // Members that are down now may be up when the ticket is used.
         let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
-        core.with_log(|r| others.extend(r.members()));
+        core.with_log(|log| others.extend(log.members()));
         // A read-only member cannot redeem a ticket while the issuer is down.
         others.sort_by_cached_key(|node| !core.may_write(*node));
-        for node in others {
-            let addrs = core.addrs_of(node);
-            let is_new = nodes.iter().all(|n| n.node != node);
-            if is_new && nodes.len() < TICKET_NODES_MAX && !addrs.is_empty() {
-                nodes.push(NodeAddr { node, addrs });
-            }
-        }
         InviteTicket {
             cell: core.cell,
             issuer: core.me,
-            nodes,
+            nodes: core.contacts(others, TICKET_NODES_MAX),
             token,
             expires_s,
         }
@@ -585,7 +504,7 @@ impl PeerNetwork {
     /// The members that refuse this node, with their reasons.
     #[must_use]
     pub fn refusals(&self) -> BTreeMap<NodeId, PeerRefusal> {
-        let mut refusals = crate::base::sync::lock(&self.core.refusals).clone();
+        let mut refusals = lock(&self.core.refusals).clone();
         refusals.retain(|node, _| self.is_member(*node));
         refusals
     }
@@ -611,13 +530,7 @@ impl PeerNetwork {
         if node == core.me {
             return Err(PeersError::ForgetSelf);
         }
-        if heads.len() > HEADS_BYTES_MAX {
-            return Err(PeersError::TooLarge {
-                what: "the note on heads",
-                bytes: heads.len(),
-                max: HEADS_BYTES_MAX,
-            });
-        }
+        PeersError::check_size("the note on heads", heads.len(), HEADS_BYTES_MAX)?;
         let keep = core.with_log(|r| r.status(node).map(|_| r.signed_by(node)));
         let keep = self.bounded_keep(keep.ok_or(PeersError::NoSuchMember(node))?);
         let body = StatementBody::Forget(ForgetStatement {
@@ -628,8 +541,7 @@ impl PeerNetwork {
             heads,
             keep,
         });
-        core.add_statements(vec![SignedStatement::sign(core.key(), &body)], None);
-        core.save().await
+        core.record(SignedStatement::sign(core.key(), &body)).await
     }
 
     /// Leaves the cell: notifies the peers, waits briefly, and shuts down.
@@ -649,8 +561,8 @@ impl PeerNetwork {
         });
         core.gossip
             .set_own(gossip::KEY_LEAVING, Some("1".to_owned()));
-        core.add_statements(vec![SignedStatement::sign(core.key(), &body)], None);
-        core.save().await?;
+        core.record(SignedStatement::sign(core.key(), &body))
+            .await?;
         // A member closes the link after reading the statement.
         let _ = tokio::time::timeout(LEAVE_LINGER, async {
             let mut changes = core.changes.subscribe();
@@ -666,11 +578,6 @@ impl PeerNetwork {
         self.core.shutdown().await;
     }
 
-    /// Blocks or unblocks connections to a node, to simulate a partition.
-    pub fn set_blocked(&self, node: NodeId, on: bool) {
-        self.core.set_blocked(node, on);
-    }
-
     /// Truncates a statement list to the limit, preferring certificates of connected nodes. Omitted
     /// statements become void. The limit keeps a node with thousands of statements revocable.
     fn bounded_keep(&self, mut keep: Vec<statement::StatementId>) -> Vec<statement::StatementId> {
@@ -680,11 +587,9 @@ impl PeerNetwork {
                 kept = KEEP_MAX,
                 "too many statements to keep; the rest become void"
             );
-            let connected: HashSet<_> = self
-                .connected()
-                .into_iter()
-                .flat_map(|(n, _)| self.core.with_log(|r| r.certificates_of(n)))
-                .collect();
+            let certificates =
+                |link: &Arc<PeerLink>| self.core.with_log(|log| log.certificates_of(link.node));
+            let connected: HashSet<_> = self.core.links().iter().flat_map(certificates).collect();
             keep.sort_by_key(|id| !connected.contains(id));
             keep.truncate(KEEP_MAX);
         }

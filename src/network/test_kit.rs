@@ -47,7 +47,7 @@ impl TestMember {
         let mut config = loopback_config(&dir, "joiner");
         // Only the joiner can dial, so no second connection replaces the link and ends its requests.
         config.advertise = vec!["127.0.0.1:0".parse().unwrap()];
-        let ticket = self.peers.invite(1, Duration::from_secs(3600), &[]).await;
+        let ticket = self.peers.invite(1, Duration::from_secs(3600)).await;
         let ticket = ticket.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket).await;
         let joiner = Self::start(dir, config, cell.unwrap(), handler).await;

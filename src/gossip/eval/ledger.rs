@@ -16,11 +16,8 @@ pub(super) struct TrackedNews {
 
 impl TrackedNews {
     pub(super) fn new(author: usize, at: u32) -> Self {
-        Self {
-            author,
-            at,
-            heard: Vec::new(),
-        }
+        let heard = Vec::new();
+        Self { author, at, heard }
     }
 
     pub(super) fn heard_by(&self, node: usize) -> u32 {

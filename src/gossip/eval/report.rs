@@ -200,11 +200,8 @@ impl EvalReport {
 
     /// Returns the remaining figures, each with its title.
     pub(super) fn figures(&self) -> [(&'static str, String); 8] {
-        let (missed, due, twice) = (
-            self.missed_deliveries,
-            self.deliveries,
-            self.repeated_deliveries,
-        );
+        let (missed, due) = (self.missed_deliveries, self.deliveries);
+        let twice = self.repeated_deliveries;
         let percent = 100.0 * self.reliability;
         let (bytes, cpu, neighbors) = (self.bytes_per_second, self.cpu_percent, self.neighbors);
         let state = if self.converged {
@@ -212,28 +209,19 @@ impl EvalReport {
         } else {
             "NOT converged"
         };
+        let reliability =
+            format!("{percent:.3} % ({missed} of {due} deliveries missed, {twice} repeated)");
+        let (hops_mean, hops_max) = (self.last_hop_mean, self.last_hop_max);
+        let hops = format!("{hops_mean:.1} on average, at most {hops_max}");
+        let state = format!("{state} ({} changes missed)", self.missed_changes);
+        let sent = format!("{bytes:.0} bytes/s to {neighbors:.1} neighbours");
         [
-            (
-                "reliability",
-                format!("{percent:.3} % ({missed} of {due} deliveries missed, {twice} repeated)"),
-            ),
+            ("reliability", reliability),
             ("redundancy", format!("{:.3}", self.redundancy)),
-            (
-                "last delivery hop",
-                format!(
-                    "{:.1} on average, at most {}",
-                    self.last_hop_mean, self.last_hop_max
-                ),
-            ),
+            ("last delivery hop", hops),
             ("false failures", self.false_failures.to_string()),
-            (
-                "state",
-                format!("{state} ({} changes missed)", self.missed_changes),
-            ),
-            (
-                "sent by each node",
-                format!("{bytes:.0} bytes/s to {neighbors:.1} neighbours"),
-            ),
+            ("state", state),
+            ("sent by each node", sent),
             ("CPU of each node", format!("{cpu:.4} % of a core")),
             ("trace", self.trace.clone()),
         ]

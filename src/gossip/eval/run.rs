@@ -116,12 +116,9 @@ pub(super) async fn run(scenario: &EvalScenario, mut progress: impl FnMut(f64)) 
         at += STEP;
     }
     run.network.heal();
-    let running = lock(&run.group)
-        .running
-        .iter()
-        .map(|(n, s)| s.cost(*n))
-        .collect::<Vec<_>>();
-    run.costs.extend(running);
+    for (number, simulated) in &lock(&run.group).running {
+        run.costs.push(simulated.cost(*number));
+    }
     pause(quiet).await;
 
     let group = lock(&run.group);

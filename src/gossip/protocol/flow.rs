@@ -16,7 +16,7 @@ const SHARE_MIN: f64 = 0.25;
 const WRITER_MEMORY: Duration = Duration::from_secs(30);
 
 /// A token bucket with an adaptive rate. Rates are bytes per second.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct UpdateFlow {
     budget: f64,
     rate: f64,
@@ -37,12 +37,7 @@ impl UpdateFlow {
         Self {
             budget: budget as f64,
             rate: budget as f64,
-            free_at: Duration::ZERO,
-            period_start: Duration::ZERO,
-            used_bytes: 0.0,
-            used: 0.0,
-            writers: BTreeMap::new(),
-            was_limited: false,
+            ..Self::default()
         }
     }
 

@@ -45,12 +45,16 @@ pub(crate) enum GossipMessage {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum BroadcastBody {
     Delta(MemberDelta<MemberIdentity>),
-    Message {
-        author: String,
-        ack_to: Option<SocketAddr>,
-        tag: String,
-        body: Bytes,
-    },
+    Message(ApplicationMessage),
+}
+
+/// A broadcast of the application.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ApplicationMessage {
+    pub(crate) author: String,
+    pub(crate) ack_to: Option<SocketAddr>,
+    pub(crate) tag: String,
+    pub(crate) body: Bytes,
 }
 
 /// Why a frame was skipped.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::GossipProtocol;
-use super::frame::{BroadcastBody, GossipMessage};
+use super::frame::{ApplicationMessage, BroadcastBody, GossipMessage};
 use crate::gossip::error::GossipError;
 use crate::gossip::event::{BroadcastReceipt, GossipEvent, ReceivedMessage};
 use crate::gossip::router::{BroadcastId, BroadcastPayload};
@@ -41,13 +41,13 @@ impl GossipProtocol {
             return Ok(None);
         }
         let own = &self.table.own().identity;
-        let message = BroadcastBody::Message {
+        let message = ApplicationMessage {
             author: own.name.to_string(),
             ack_to: wants_acks.then_some(own.addr),
             tag: tag.to_owned(),
             body: body.clone(),
         };
-        let payload = self.publish(&message, now);
+        let payload = self.publish(&BroadcastBody::Message(message), now);
         let id = payload.id;
         if wants_acks {
             let pending = PendingAcks {
@@ -63,30 +63,21 @@ impl GossipProtocol {
     pub(super) fn hear_message(
         &mut self,
         payload: &BroadcastPayload,
-        message: BroadcastBody,
+        message: ApplicationMessage,
         is_new: bool,
     ) {
-        let BroadcastBody::Message {
-            author,
-            ack_to,
-            tag,
-            body,
-        } = message
-        else {
-            return;
-        };
         // A node that has restarted can be offered the broadcasts of its earlier run.
-        if *author == *self.table.own().identity.name {
+        if *message.author == *self.table.own().identity.name {
             return;
         }
-        if let Some(addr) = ack_to {
+        if let Some(addr) = message.ack_to {
             self.send(addr, GossipMessage::Ack(payload.id));
         }
         if is_new {
             self.events.push(GossipEvent::Message(ReceivedMessage {
-                from: author,
-                tag,
-                body,
+                from: message.author,
+                tag: message.tag,
+                body: message.body,
                 hops: payload.hops.into(),
             }));
         }

@@ -23,7 +23,7 @@ pub(crate) struct TreeBeacon {
 
 #[derive(Debug)]
 pub(super) struct TreePosition {
-    is_root: bool,
+    pub(super) is_root: bool,
     pub(super) beacon: TreeBeacon,
     pub(super) parent: Option<u64>,
 }
@@ -46,10 +46,6 @@ impl TreePosition {
 
     pub(super) fn root(&self) -> u64 {
         self.beacon.root
-    }
-
-    pub(super) fn is_root(&self) -> bool {
-        self.is_root
     }
 
     pub(super) fn start_round(&mut self) {

@@ -93,14 +93,10 @@ impl SocketTransport {
         }
         let seed = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, ALPN_GOSSIP), secret);
         let seed: [u8; 32] = seed.as_ref().try_into().map_err(io::Error::other)?;
-        let identity = TlsIdentity::new(&seed).map_err(io::Error::other)?;
+        let identity = TlsIdentity::new(&seed)?;
         let key = identity.public_key().ok_or(io::ErrorKind::InvalidData)?;
-        let client = identity.client(ALPN_GOSSIP, key);
-        let server = identity.server(ALPN_GOSSIP, move |theirs| theirs == key);
-        let (client, server) = (
-            client.map_err(io::Error::other)?,
-            server.map_err(io::Error::other)?,
-        );
+        let client = identity.client(ALPN_GOSSIP, key)?;
+        let server = identity.server(ALPN_GOSSIP, move |theirs| theirs == key)?;
         let endpoint = udp.map(|socket| quic::endpoint(socket, (&client, &server), &seed));
         let (deliveries, inbox) = mpsc::channel(INBOX_FRAMES_MAX);
         let transport = Self {

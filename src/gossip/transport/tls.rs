@@ -3,8 +3,8 @@
 //! Invariant: every handshake proves and authorizes the peer's key. Session resumption is disabled.
 //! Callers: the socket transport, and the TCP connections of a cell.
 
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -42,7 +42,7 @@ pub(crate) struct TlsIdentity {
 
 impl TlsIdentity {
     /// Creates the identity with an ed25519 seed.
-    pub(crate) fn new(seed: &[u8; 32]) -> Result<Self, rustls::Error> {
+    pub(crate) fn new(seed: &[u8; 32]) -> io::Result<Self> {
         let mut provider = ring::default_provider();
         // List the fastest cipher first, since a few connections carry the entire large-file
         // traffic.
@@ -51,8 +51,8 @@ impl TlsIdentity {
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
         let seed = PrivatePkcs8KeyDer::from([&SEED_HEAD[..], seed].concat());
-        let signing = ring::sign::any_eddsa_type(&seed)?;
-        let unknown = || rustls::Error::General("the key has no public part".to_owned());
+        let signing = ring::sign::any_eddsa_type(&seed).map_err(io::Error::other)?;
+        let unknown = || io::Error::other("the key has no public part");
         let public_key = CertificateDer::from(signing.public_key().ok_or_else(unknown)?.to_vec());
         Ok(Self {
             key: Arc::new(CertifiedKey::new(vec![public_key], signing)),
@@ -65,15 +65,14 @@ impl TlsIdentity {
     }
 
     /// Builds a client configuration that accepts only the key `to`.
-    pub(crate) fn client(&self, alpn: &[u8], to: [u8; 32]) -> Result<ClientConfig, rustls::Error> {
-        let verifier = self.verifier(move |key| key == to);
+    pub(crate) fn client(&self, alpn: &[u8], to: [u8; 32]) -> io::Result<ClientConfig> {
+        let own_key = AlwaysResolvesClientRawPublicKeys::new(self.key.clone());
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
-            .with_protocol_versions(&[&version::TLS13])?
+            .with_protocol_versions(&[&version::TLS13])
+            .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
-                self.key.clone(),
-            )));
+            .with_custom_certificate_verifier(Arc::new(self.verifier(move |key| key == to)))
+            .with_client_cert_resolver(Arc::new(own_key));
         config.alpn_protocols = vec![alpn.to_vec()];
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
@@ -85,13 +84,13 @@ impl TlsIdentity {
         &self,
         alpn: &[u8],
         is_allowed: impl Fn([u8; 32]) -> bool + Send + Sync + 'static,
-    ) -> Result<ServerConfig, rustls::Error> {
+    ) -> io::Result<ServerConfig> {
+        let own_key = AlwaysResolvesServerRawPublicKeys::new(self.key.clone());
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
-            .with_protocol_versions(&[&version::TLS13])?
+            .with_protocol_versions(&[&version::TLS13])
+            .map_err(io::Error::other)?
             .with_client_cert_verifier(Arc::new(self.verifier(is_allowed)))
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(
-                self.key.clone(),
-            )));
+            .with_cert_resolver(Arc::new(own_key));
         config.alpn_protocols = vec![alpn.to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -109,8 +108,14 @@ impl TlsIdentity {
     }
 }
 
+/// Returns the key that the other end of a connection has proved.
+#[cfg(feature = "program")]
+pub(crate) fn peer_key(connection: &rustls::CommonState) -> Option<[u8; 32]> {
+    raw_key_of(connection.peer_certificates()?.first()?)
+}
+
 /// Extracts the ed25519 key from a raw public key.
-pub(crate) fn raw_key_of(public_key: &CertificateDer<'_>) -> Option<[u8; 32]> {
+fn raw_key_of(public_key: &CertificateDer<'_>) -> Option<[u8; 32]> {
     public_key.strip_prefix(&KEY_HEAD)?.try_into().ok()
 }
 
@@ -149,11 +154,6 @@ impl NodeKeyVerifier {
     }
 }
 
-/// Returns the error rejecting TLS 1.2.
-fn tls12_unsupported() -> rustls::Error {
-    PeerIncompatible::Tls12NotOfferedOrEnabled.into()
-}
-
 impl ServerCertVerifier for NodeKeyVerifier {
     fn verify_server_cert(
         &self,
@@ -173,7 +173,7 @@ impl ServerCertVerifier for NodeKeyVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(tls12_unsupported())
+        Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into())
     }
 
     fn verify_tls13_signature(
@@ -215,7 +215,7 @@ impl ClientCertVerifier for NodeKeyVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(tls12_unsupported())
+        Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into())
     }
 
     fn verify_tls13_signature(

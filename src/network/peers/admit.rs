@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
@@ -23,7 +24,7 @@ use super::link::LinkRequestKind;
 use super::membership_log::MemberStatus;
 use super::pending::{self, PENDING_TIME, PendingJoiner};
 use super::silence::limit_silence;
-use super::statement::{CHAIN_MAX, NODE_NAME_BYTES_MAX};
+use super::statement::NODE_NAME_BYTES_MAX;
 use super::streams::{RecvStream, SendStream};
 use super::ticket::{ADDRS_MAX, TokenName};
 use super::transport::{CloseReason, QuicConnection};
@@ -37,7 +38,7 @@ use crate::base::timeouts;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves an incoming join connection.
-pub(crate) async fn serve_join(
+pub(super) async fn serve_join(
     core: Arc<PeerContext>,
     conn: QuicConnection,
     addr: Option<SocketAddr>,
@@ -57,8 +58,7 @@ pub(crate) async fn serve_join(
     let answer = match &request.method {
         JoinMethod::Token { name, .. } => match conn.exporter(EXPORTER_LABEL) {
             Ok(exporter) => {
-                let name = *name;
-                let joiner = conn.node();
+                let (name, joiner) = (*name, conn.node());
                 let forwarded = ForwardedJoin {
                     joiner,
                     exporter,
@@ -99,9 +99,8 @@ async fn read_join_request(
         .await
         .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
     request.addrs.truncate(ADDRS_MAX);
-    request
-        .name
-        .truncate(request.name.floor_char_boundary(NODE_NAME_BYTES_MAX));
+    let name = &mut request.name;
+    name.truncate(name.floor_char_boundary(NODE_NAME_BYTES_MAX));
     Ok((request, send, recv))
 }
 
@@ -170,11 +169,7 @@ async fn by_code(
     // From here on the pending list limits connections, to a single connection per node.
     drop(slot);
     let agreed = async {
-        let confirmed = async {
-            read_frame::<PairingConfirmation>(&mut recv, 64)
-                .await
-                .map_err(drop)
-        };
+        let confirmed = read_frame::<PairingConfirmation>(&mut recv, 64).map_err(drop);
         let admitted = wait_for_admission(core, joiner, waiting.visit);
         tokio::try_join!(confirmed, admitted).is_ok()
     };
@@ -187,20 +182,14 @@ async fn by_code(
         return Some(JoinResponse::refuse(PeerRefusal::NotAdmitted));
     }
     core.record_addrs(joiner, None, &request.addrs);
-    let outcome = Ok(proxy::grant(core));
-    Some(JoinResponse {
-        outcome,
-        proof: None,
-    })
+    let (outcome, proof) = (Ok(proxy::grant(core)), None);
+    Some(JoinResponse { outcome, proof })
 }
 
 /// Waits until the joiner is a member. Fails if the entry expires or the joiner reconnects.
 async fn wait_for_admission(core: &PeerContext, joiner: NodeId, visit: u64) -> Result<(), ()> {
     let mut changes = core.changes.subscribe();
-    loop {
-        if core.is_member(joiner) {
-            return Ok(());
-        }
+    while !core.is_member(joiner) {
         if !lock(&core.pending).is_waiting(joiner, visit) {
             return Err(());
         }
@@ -209,6 +198,7 @@ async fn wait_for_admission(core: &PeerContext, joiner: NodeId, visit: u64) -> R
             () = sleep(Duration::from_secs(5)) => {}
         }
     }
+    Ok(())
 }
 
 /// Gossips a pending joiner to the members.
@@ -223,11 +213,8 @@ fn publish(core: &PeerContext, joiner: NodeId, waiting: &PendingJoiner) {
 /// Removes admitted and expired nodes from the pending list.
 pub(crate) fn prune_pending(core: &PeerContext) {
     let mut gone = lock(&core.pending).expire();
-    for (node, _) in lock(&core.pending).list() {
-        if core.is_member(node) {
-            gone.push(node);
-        }
-    }
+    let waiting = lock(&core.pending).list().into_iter().map(|it| it.0);
+    gone.extend(waiting.filter(|node| core.is_member(*node)));
     for node in &gone {
         lock(&core.pending).remove(*node);
         core.gossip.set_own(&pending_key(*node), None);
@@ -264,18 +251,12 @@ pub(crate) async fn admit(core: &Arc<PeerContext>, text: &str) -> Result<NodeId,
     let code = pending::normalize_code(text).ok_or_else(unknown)?;
     let tag = pending::cell_tag(core.cell);
     // Recompute the code instead of trusting the gossiped value.
-    let (joiner, name) = all_pending(core)
-        .into_iter()
-        .filter(|(.., c, _, _)| *c == code)
-        .find(|(joiner, member, ..)| pending::code(*joiner, *member, &tag) == code)
-        .map(|(joiner, _, _, _, name)| (joiner, name))
-        .ok_or_else(unknown)?;
-    if !core.with_log(|r| r.depth(core.me).is_some_and(|d| d < CHAIN_MAX)) {
-        return Err(PeerRefusal::ChainTooLong.into());
-    }
+    let mut claims = all_pending(core).into_iter().filter(|it| it.2 == code);
+    let proved = claims.find(|(joiner, member, ..)| pending::code(*joiner, *member, &tag) == code);
+    let (joiner, .., name) = proved.ok_or_else(unknown)?;
+    core.check_chain_length()?;
     let statement = cell::certificate(core.key(), core.cell, joiner, &name)?;
-    core.add_statements(vec![statement], None);
-    core.save().await?;
+    core.record(statement).await?;
     prune_pending(core);
     Ok(joiner)
 }

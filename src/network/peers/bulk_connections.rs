@@ -13,13 +13,13 @@
 
 pub(super) mod exchange;
 
-use std::sync::atomic::AtomicU64;
+use std::mem::take;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, Semaphore};
 
-use self::exchange::BulkConnection;
+use self::exchange::{BulkConnection, BulkTraffic};
 pub(crate) use self::exchange::{BulkExchange, tolerate_loss};
 use crate::base::sync::lock;
 
@@ -49,15 +49,8 @@ pub(crate) struct BulkPool {
     pub(crate) traffic: Arc<BulkTraffic>,
 }
 
-/// The bytes that the bulk connections of a link have carried.
-#[derive(Debug, Default)]
-pub(crate) struct BulkTraffic {
-    pub(crate) received: AtomicU64,
-    pub(crate) sent: AtomicU64,
-}
-
 /// The connections dialled by the local node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct OutgoingBulkConnections {
     pub(super) idle: Vec<(BulkConnection, Instant)>,
     pub(super) busy: Vec<Weak<BulkExchange>>,
@@ -65,8 +58,8 @@ pub(super) struct OutgoingBulkConnections {
     non_urgent: usize,
     pub(super) open: usize,
     pub(super) is_dialling: bool,
-    /// The earliest time for the next dial. `pause` is the following backoff.
-    pub(super) try_at: Instant,
+    /// The earliest time for the next dial. `pause` is the last backoff, or zero after a success.
+    pub(super) try_at: Option<Instant>,
     pub(super) pause: Duration,
     /// The link has ended.
     pub(super) is_closed: bool,
@@ -75,16 +68,7 @@ pub(super) struct OutgoingBulkConnections {
 impl Default for BulkPool {
     fn default() -> Self {
         Self {
-            outgoing: Mutex::new(OutgoingBulkConnections {
-                idle: Vec::new(),
-                busy: Vec::new(),
-                non_urgent: 0,
-                open: 0,
-                is_dialling: false,
-                try_at: Instant::now(),
-                pause: PAUSE_MIN,
-                is_closed: false,
-            }),
+            outgoing: Mutex::default(),
             freed: Notify::new(),
             served: Arc::new(Semaphore::new(SERVED_MAX)),
             traffic: Arc::default(),
@@ -135,16 +119,8 @@ impl BulkPool {
     pub(crate) fn close_idle(&self, idle_max: Duration) {
         let mut outgoing = lock(&self.outgoing);
         let before = outgoing.idle.len();
-        outgoing
-            .idle
-            .retain(|(_, since)| since.elapsed() < idle_max);
+        outgoing.idle.retain(|it| it.1.elapsed() < idle_max);
         outgoing.open -= before - outgoing.idle.len();
-    }
-
-    /// Returns how many more incoming connections are allowed.
-    #[cfg(test)]
-    pub(crate) fn available_permits(&self) -> usize {
-        self.served.available_permits()
     }
 
     /// Closes the pool after the link has ended.
@@ -158,24 +134,19 @@ impl BulkPool {
     /// The connections share a network path, so the first failure condemns the rest. Trying them
     /// in turn would cost a TCP timeout per connection.
     pub(crate) fn suspend(&self) {
-        {
-            let mut outgoing = lock(&self.outgoing);
-            outgoing.try_at = outgoing.try_at.max(Instant::now() + PAUSE_MIN);
-        }
+        let mut outgoing = lock(&self.outgoing);
+        outgoing.try_at = outgoing.try_at.max(Some(Instant::now() + PAUSE_MIN));
+        drop(outgoing);
         self.hang_up();
     }
 
     /// Closes the outgoing connections, including busy connections.
     pub(crate) fn hang_up(&self) {
-        let (idle, busy) = {
-            let mut outgoing = lock(&self.outgoing);
-            outgoing.open -= outgoing.idle.len();
-            (
-                std::mem::take(&mut outgoing.idle),
-                std::mem::take(&mut outgoing.busy),
-            )
-        };
-        drop(idle);
+        let mut outgoing = lock(&self.outgoing);
+        outgoing.open -= outgoing.idle.len();
+        let (idle, busy) = (take(&mut outgoing.idle), take(&mut outgoing.busy));
+        // Dropping an exchange releases its connection, which takes the lock.
+        drop((outgoing, idle));
         for exchange in busy.iter().filter_map(Weak::upgrade) {
             exchange.hang_up();
         }

@@ -2,19 +2,18 @@
 //! connections in the background.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange};
 use super::bulk_connections::{ALPN_BULK, BulkPool, DIALLED_MAX, PAUSE_MIN};
 use super::core::PeerContext;
 use super::link::PeerLink;
+use super::ticket::distinct_addrs;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 
@@ -66,11 +65,11 @@ impl BulkPool {
         {
             let mut ours = lock(&self.outgoing);
             let may = !ours.is_dialling && !ours.is_closed && ours.open < DIALLED_MAX;
-            if !may || ours.try_at > Instant::now() {
+            if !may || ours.try_at > Some(Instant::now()) {
                 return;
             }
             if link.conn.rtt().is_none_or(|rtt| rtt > RTT_MAX) {
-                ours.try_at = Instant::now() + PAUSE_MIN;
+                ours.try_at = Some(Instant::now() + PAUSE_MIN);
                 return;
             }
             ours.is_dialling = true;
@@ -94,7 +93,7 @@ impl BulkPool {
                 Ok(connection) if !ours.is_closed => {
                     ours.idle.push((connection, Instant::now()));
                     ours.open += 1;
-                    ours.pause = PAUSE_MIN;
+                    ours.pause = Duration::ZERO;
                     self.freed.notify_one();
                     if ours.open < DIALLED_MAX {
                         continue;
@@ -102,9 +101,9 @@ impl BulkPool {
                 }
                 Ok(_) => {}
                 Err(error) => {
+                    ours.pause = (2 * ours.pause).clamp(PAUSE_MIN, PAUSE_MAX);
                     tracing::debug!(peer = ?link.node, %error, pause = ?ours.pause, "cannot open a bulk connection");
-                    ours.try_at = Instant::now() + ours.pause;
-                    ours.pause = (2 * ours.pause).min(PAUSE_MAX);
+                    ours.try_at = Some(Instant::now() + ours.pause);
                 }
             }
             ours.is_dialling = false;
@@ -113,33 +112,16 @@ impl BulkPool {
     }
 }
 
-/// Returns a member's candidate addresses: the link's address, then the advertised addresses.
-fn addrs(core: &PeerContext, link: &PeerLink) -> Vec<SocketAddr> {
-    let mut all: Vec<SocketAddr> = link.conn.addr().into_iter().collect();
-    for addr in core.addrs_of(link.node) {
-        if !all.contains(&addr) {
-            all.push(addr);
-        }
-    }
-    all
-}
-
 async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection> {
-    let identity = core.tls_identity.as_ref();
-    let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
-    let config = identity.client(ALPN_BULK, link.node.0);
-    let config = config.map_err(io::Error::other)?;
-    let tls = TlsConnector::from(Arc::new(config));
+    let identity = &core.transport.tunnels().identity;
+    let tls = TlsConnector::from(Arc::new(identity.client(ALPN_BULK, link.node.0)?));
     let mut failed = io::Error::other("no address is known");
-    for addr in addrs(core, link) {
+    let (current, advertised) = (link.conn.addr(), core.addrs_of(link.node));
+    for addr in distinct_addrs(current.iter().chain(&advertised), usize::MAX) {
         let connection = async {
-            let socket = TcpStream::connect(addr).await?;
-            let name = ServerName::IpAddress(addr.ip().into());
-            let stream = tls
-                .connect(name, exchange::configure_socket(socket)?)
-                .await?;
-            let mut connection = BulkConnection::new(stream.into());
-            connection.traffic = link.bulk.traffic.clone();
+            let socket = exchange::configure_socket(TcpStream::connect(addr).await?)?;
+            let stream = tls.connect(addr.ip().into(), socket).await?;
+            let mut connection = BulkConnection::new(stream.into(), link.bulk.traffic.clone());
             // In TLS 1.3 the client finishes before the server has checked the client's key, so
             // wait for confirmation.
             connection.wait_for_welcome().await?;
@@ -152,45 +134,4 @@ async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection>
         }
     }
     Err(failed)
-}
-
-#[cfg(test)]
-impl super::PeerNetwork {
-    /// Accepts bulk connections on the TCP port matching the UDP port, like a real node. Returns
-    /// false if the port is taken.
-    pub(crate) async fn open_tcp(&self) -> bool {
-        let Ok(listener) = tokio::net::TcpListener::bind(self.local_addr()).await else {
-            return false;
-        };
-        let core = self.core.clone();
-        self.core.spawn(async move {
-            while let Some(Ok((socket, _))) = tokio::select! {
-                accepted = listener.accept() => Some(accepted),
-                () = core.stopped() => None,
-            } {
-                let core = core.clone();
-                tokio::spawn(async move {
-                    let hello = tokio_rustls::rustls::server::Acceptor::default();
-                    let begun = tokio_rustls::LazyConfigAcceptor::new(hello, socket).await;
-                    if let Ok(begun) = begun {
-                        super::bulk_serve::accept(&core, begun).await;
-                    }
-                });
-            }
-        });
-        true
-    }
-
-    /// Breaks the outgoing bulk connections. Returns the bytes sent over bulk connections.
-    pub(crate) fn break_bulk_connections(&self) -> u64 {
-        let links = self.core.links();
-        links.iter().for_each(|l| l.bulk.hang_up());
-        let sent = |l: &Arc<PeerLink>| {
-            l.bulk
-                .traffic
-                .sent
-                .load(std::sync::atomic::Ordering::Relaxed)
-        };
-        links.iter().map(sent).sum()
-    }
 }

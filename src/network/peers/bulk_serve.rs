@@ -16,10 +16,10 @@ use super::bulk_connections::ALPN_BULK;
 use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange, HangUpGuard};
 use super::core::PeerContext;
 use super::link::PeerLink;
-use super::streams::{RecvStream, SendStream};
+use super::streams;
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::gossip::transport::tls::raw_key_of;
+use crate::gossip::transport::tls::peer_key;
 
 /// The server's idle timeout, longer than the client's.
 const IDLE_SERVED_MAX: Duration = Duration::from_secs(60);
@@ -50,28 +50,17 @@ async fn handshake(
     core: &Arc<PeerContext>,
     begun: StartHandshake<TcpStream>,
 ) -> io::Result<(Arc<PeerLink>, BulkConnection, OwnedSemaphorePermit)> {
-    let identity = core.tls_identity.as_ref();
-    let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
     let judge = Arc::downgrade(core);
-    let config = identity.server(ALPN_BULK, move |key| {
-        judge
-            .upgrade()
-            .is_some_and(|c| c.member_link(NodeId(key)).is_some())
-    });
-    let config = Arc::new(config.map_err(io::Error::other)?);
+    let link_of = move |key| judge.upgrade()?.member_link(NodeId(key));
+    let identity = &core.transport.tunnels().identity;
+    let config = identity.server(ALPN_BULK, move |key| link_of(key).is_some())?;
     let begun = StartHandshake::from_parts(begun.accepted, exchange::configure_socket(begun.io)?);
-    let stream = begun.into_stream(config).await?;
-    let keys = stream.get_ref().1.peer_certificates();
-    let node = keys
-        .and_then(|k| k.first())
-        .and_then(raw_key_of)
-        .map(NodeId);
-    let link = node.and_then(|n| core.member_link(n));
+    let stream = begun.into_stream(Arc::new(config)).await?;
+    let link = peer_key(stream.get_ref().1).and_then(|key| core.member_link(NodeId(key)));
     let link = link.ok_or_else(|| io::Error::other("the peer is no longer connected"))?;
     let place = link.bulk.served.clone().try_acquire_owned();
     let place = place.map_err(|_| io::Error::other("the peer has too many bulk connections"))?;
-    let mut connection = BulkConnection::new(stream.into());
-    connection.traffic = link.bulk.traffic.clone();
+    let mut connection = BulkConnection::new(stream.into(), link.bulk.traffic.clone());
     connection.send_welcome().await?;
     Ok((link, connection, place))
 }
@@ -89,10 +78,7 @@ async fn serve(
             let _ends_with_it = home.send(connection);
         });
         let _ends_when_this_does = HangUpGuard(Arc::downgrade(&exchange));
-        let (reply, request) = link.throttled((
-            SendStream::bulk(exchange.clone()),
-            RecvStream::bulk(exchange),
-        ));
+        let (reply, request) = link.throttled(streams::of_bulk_exchange(exchange));
         core.handler.serve(link.node, request, reply).await;
         connection = back.await.map_err(io::Error::other)?;
         timeout(timeouts::TRANSFER, connection.complete_exchange()).await??;

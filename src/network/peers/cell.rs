@@ -15,9 +15,7 @@ use super::error::{PeerRefusal, PeersError};
 use super::files;
 use super::key::{self, NodeKey};
 use super::membership_log::{MemberStatus, MembershipLog};
-use super::statement::{
-    MemberCertificate, NODE_NAME_BYTES_MAX, SignedStatement, StatementBody, is_valid_name,
-};
+use super::statement::{MemberCertificate, NODE_NAME_BYTES_MAX, SignedStatement, StatementBody};
 use super::ticket::ADDRS_MAX;
 use crate::base::clock;
 use crate::base::format;
@@ -106,9 +104,7 @@ impl CellMembership {
         match cell.log.status(key.node()) {
             Some(MemberStatus::Member { .. }) => Ok(cell),
             Some(MemberStatus::Forgotten { .. }) => Err(PeerRefusal::Forgotten.into()),
-            Some(MemberStatus::Left { .. })
-                if !cell.log.statuses().keys().any(|n| cell.log.is_member(*n)) =>
-            {
+            Some(MemberStatus::Left { .. }) if cell.log.members().next().is_none() => {
                 Err(PeersError::CellEnded(cell.paths.dir().to_owned()))
             }
             Some(MemberStatus::Left { .. }) => Err(PeerRefusal::Left.into()),
@@ -204,14 +200,8 @@ pub(crate) fn certificate_with_serial(
 /// Strips control characters and truncates the name. Falls back to the short node id.
 pub(crate) fn sanitize_name(name: &str, node: NodeId) -> String {
     let mut name: String = name.chars().filter(|c| !c.is_control()).collect();
-    while name.len() > NODE_NAME_BYTES_MAX {
-        name.pop();
-    }
-    if is_valid_name(&name) {
-        name
-    } else {
-        node.short()
-    }
+    name.truncate(name.floor_char_boundary(NODE_NAME_BYTES_MAX));
+    if name.is_empty() { node.short() } else { name }
 }
 
 /// Encodes the membership log for storage.

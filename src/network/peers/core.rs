@@ -33,15 +33,14 @@ use super::large_cell::LargeCellState;
 use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
-use super::statement::SignedStatement;
+use super::statement::{CHAIN_MAX, SignedStatement};
 use super::throttle::NodeThrottle;
-use super::ticket::ADDRS_MAX;
+use super::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
 use super::transport::{CloseReason, QuicConnection, QuicTransport};
 use super::verifier::VerifierSet;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, jobs};
-use crate::gossip::transport::tls::TlsIdentity;
 use crate::network::replicated_set::ReplicatedSet;
 
 /// Clock skew above this many seconds is reported.
@@ -63,8 +62,6 @@ pub(crate) struct PeerContext {
     pub(crate) refusals: Mutex<BTreeMap<NodeId, PeerRefusal>>,
     pub(crate) pending: Mutex<PendingJoiners>,
     pub(crate) events: PeerEventSender,
-    /// The identity for bulk connections. `None` disables bulk connections.
-    pub(crate) tls_identity: Option<TlsIdentity>,
     pub(super) handler: Arc<dyn PeerRequestHandler>,
     paths: CellPaths,
     log: Mutex<MembershipLog>,
@@ -75,8 +72,8 @@ pub(crate) struct PeerContext {
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
     pub(super) large_cell: LargeCellState,
-    /// Nodes deliberately neither dialled nor accepted.
-    blocked: Mutex<HashSet<NodeId>>,
+    /// Nodes that are neither dialled nor accepted, with which tests make a partition.
+    pub(super) blocked: Mutex<HashSet<NodeId>>,
     /// While set, all nodes are blocked.
     is_paused: AtomicBool,
     pub(super) throttle: Arc<NodeThrottle>,
@@ -99,8 +96,6 @@ impl PeerContext {
         let generation = cell::next_generation(&cell.paths)?;
         let verifiers = cell::read_checked(&cell.paths.verifiers())
             .inspect_err(|error| tracing::warn!(%error, "peers will resend the ticket verifiers"));
-        let identity = TlsIdentity::new(&config.key.seed());
-        let identity = identity.inspect_err(|error| tracing::error!(%error, "no key for TLS"));
         Ok(Self {
             me: cell.me,
             cell: cell.id(),
@@ -112,7 +107,6 @@ impl PeerContext {
             refusals: Mutex::default(),
             pending: Mutex::default(),
             events,
-            tls_identity: identity.ok(),
             handler,
             paths: cell.paths,
             log: Mutex::new(cell.log),
@@ -172,6 +166,11 @@ impl PeerContext {
         self.stop.cancelled().await;
     }
 
+    /// Runs `work`, unless shutdown begins first.
+    pub(crate) async fn until_stopped<F: Future>(&self, work: F) -> Option<F::Output> {
+        self.stop.run_until_cancelled(work).await
+    }
+
     /// Returns whether shutdown has begun.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
@@ -219,6 +218,20 @@ impl PeerContext {
         lock(&self.log).may_write(node)
     }
 
+    /// Fails if a certificate from this node would make the chain from the founder too long.
+    pub(crate) fn check_chain_length(&self) -> Result<(), PeerRefusal> {
+        match self.with_log(|log| log.depth(self.me)) {
+            Some(depth) if depth < CHAIN_MAX => Ok(()),
+            _ => Err(PeerRefusal::ChainTooLong),
+        }
+    }
+
+    /// Adds a statement of this node to the log, and waits until the log is on disk.
+    pub(crate) async fn record(&self, statement: SignedStatement) -> Result<(), PeersError> {
+        self.add_statements(vec![statement], None);
+        self.save().await
+    }
+
     /// Adds statements to the log, forwards the new statements, emits events and closes links to
     /// non-members.
     pub(crate) fn add_statements(&self, statements: Vec<SignedStatement>, from: Option<NodeId>) {
@@ -260,34 +273,31 @@ impl PeerContext {
         before: &BTreeMap<NodeId, MemberStatus>,
         after: &BTreeMap<NodeId, MemberStatus>,
     ) {
-        let was = |n: &NodeId| matches!(before.get(n), Some(MemberStatus::Member { .. }));
-        for (&node, status) in after {
-            let (graceful, reason) = match status {
-                MemberStatus::Member { name, .. } => {
-                    if !was(&node) {
-                        let name = name.clone();
-                        self.events.emit(PeerEvent::Joined { node, name });
-                    }
-                    continue;
-                }
-                MemberStatus::Left { .. } => (true, "it left the cell"),
-                MemberStatus::Forgotten { .. } => (false, "it was forgotten"),
-            };
-            if was(&node) {
-                let reason = reason.to_owned();
-                self.events.emit(PeerEvent::Left {
-                    node,
-                    graceful,
-                    reason,
-                });
-            }
-        }
-        for &node in before.keys().filter(|n| was(n) && !after.contains_key(n)) {
+        let was_member =
+            |node: &NodeId| matches!(before.get(node), Some(MemberStatus::Member { .. }));
+        let left = |node, graceful, reason: &str| {
+            let reason = reason.to_owned();
             self.events.emit(PeerEvent::Left {
                 node,
-                graceful: false,
-                reason: "it was admitted by a forgotten node".to_owned(),
+                graceful,
+                reason,
             });
+        };
+        for (node, status) in after {
+            match (status, was_member(node)) {
+                (MemberStatus::Member { name, .. }, false) => {
+                    let (node, name) = (*node, name.clone());
+                    self.events.emit(PeerEvent::Joined { node, name });
+                }
+                (MemberStatus::Left { .. }, true) => left(*node, true, "it left the cell"),
+                (MemberStatus::Forgotten { .. }, true) => left(*node, false, "it was forgotten"),
+                _ => {}
+            }
+        }
+        for node in before.keys().filter(|it| !after.contains_key(it)) {
+            if was_member(node) {
+                left(*node, false, "it was admitted by a forgotten node");
+            }
         }
     }
 
@@ -315,11 +325,7 @@ impl PeerContext {
 
     /// Saves the log and the address book after every change, until shutdown.
     pub(crate) async fn save_on_change(self: Arc<Self>) {
-        loop {
-            tokio::select! {
-                () = self.unsaved.notified() => {}
-                () = self.stopped() => return,
-            }
+        while self.until_stopped(self.unsaved.notified()).await.is_some() {
             tokio::time::sleep(SAVE_DELAY).await;
             jobs::try_round("could not store the membership", self.save()).await;
         }
@@ -428,35 +434,16 @@ impl PeerContext {
 
     /// Unregisters a link after the connection has ended.
     pub(crate) fn drop_link(&self, link: &Arc<PeerLink>) {
-        let gone = {
-            let mut links = lock(&self.links);
-            let current = links.get(&link.node).is_some_and(|l| Arc::ptr_eq(l, link));
-            if current {
-                links.remove(&link.node);
-                self.add_former_traffic(link);
-            }
-            current
-        };
-        if gone {
-            let node = link.node;
-            self.large_cell.note_change();
-            self.events.emit(PeerEvent::Down { node });
-            self.notify_changed();
+        let mut links = lock(&self.links);
+        let current = links.get(&link.node);
+        if !current.is_some_and(|it| Arc::ptr_eq(it, link)) {
+            return;
         }
-    }
-
-    /// Blocks or unblocks connections to a node.
-    pub(crate) fn set_blocked(&self, node: NodeId, on: bool) {
-        let mut blocked = lock(&self.blocked);
-        if on {
-            blocked.insert(node);
-        } else {
-            blocked.remove(&node);
-        }
-        drop(blocked);
-        if on && let Some(link) = self.link(node) {
-            link.conn.close(CloseReason::Shutdown);
-        }
+        links.remove(&link.node);
+        self.add_former_traffic(link);
+        drop(links);
+        self.large_cell.note_change();
+        self.events.emit(PeerEvent::Down { node: link.node });
         self.notify_changed();
     }
 
@@ -531,6 +518,19 @@ impl PeerContext {
         lock(&self.book).get(&node).cloned().unwrap_or_default()
     }
 
+    /// Lists this node and then `others`, as far as their addresses are known, up to `most` nodes.
+    pub(crate) fn contacts(&self, others: Vec<NodeId>, most: usize) -> Vec<NodeAddr> {
+        let (node, addrs) = (self.me, self.own_addrs());
+        let mut nodes = vec![NodeAddr { node, addrs }];
+        for node in others {
+            let addrs = self.addrs_of(node);
+            if nodes.len() < most && !addrs.is_empty() && nodes.iter().all(|it| it.node != node) {
+                nodes.push(NodeAddr { node, addrs });
+            }
+        }
+        nodes
+    }
+
     /// Records a node's observed address, followed by the advertised addresses.
     pub(crate) fn record_addrs(
         &self,
@@ -538,12 +538,8 @@ impl PeerContext {
         seen: Option<SocketAddr>,
         advertised: &[SocketAddr],
     ) {
-        let mut addrs: Vec<SocketAddr> = Vec::new();
-        for addr in seen.iter().chain(advertised) {
-            if addrs.len() < ADDRS_MAX && !addrs.contains(addr) && addr.port() != 0 {
-                addrs.push(*addr);
-            }
-        }
+        let usable = seen.iter().chain(advertised).filter(|it| it.port() != 0);
+        let addrs = distinct_addrs(usable, ADDRS_MAX);
         if addrs.is_empty() {
             return;
         }

@@ -50,25 +50,14 @@ const TIE_BREAK_DELAY: Duration = Duration::from_millis(150);
 pub(crate) async fn accept(core: Arc<PeerContext>) {
     let slots = Arc::new(Semaphore::new(UNAUTHENTICATED_MAX));
     let per_address = AddressLimiter::default();
-    loop {
-        let incoming = tokio::select! {
-            incoming = core.transport.accept() => incoming,
-            () = core.stopped() => return,
-        };
-        let Some(incoming) = incoming else {
-            return;
-        };
+    while let Some(Some(incoming)) = core.until_stopped(core.transport.accept()).await {
         if core.is_paused() {
             incoming.refuse();
             continue;
         }
-        let incoming = if slots.available_permits() < UNAUTHENTICATED_MAX - UNVALIDATED_MAX {
-            match incoming.validated() {
-                Some(incoming) => incoming,
-                None => continue,
-            }
-        } else {
-            incoming
+        let is_crowded = slots.available_permits() < UNAUTHENTICATED_MAX - UNVALIDATED_MAX;
+        let Some(incoming) = incoming.validated_if(is_crowded) else {
+            continue;
         };
         let place = per_address.acquire(incoming.addr().map(|a| a.ip()));
         let slot = Arc::clone(&slots).try_acquire_owned();
@@ -76,11 +65,7 @@ pub(crate) async fn accept(core: Arc<PeerContext>) {
             incoming.refuse();
             continue;
         };
-        let slot = HandshakePermit {
-            _place: place,
-            _slot: slot,
-        };
-        core.spawn(handle_incoming(Arc::clone(&core), incoming, slot));
+        core.spawn(handle_incoming(Arc::clone(&core), incoming, (place, slot)));
         jobs::note_run();
     }
 }
@@ -117,6 +102,17 @@ async fn handle_incoming(
     }
 }
 
+/// Ends a link when its task ends, also by a panic. A link that stayed registered would never be dialled
+/// again.
+pub(super) struct LinkGuard(pub(super) Arc<PeerContext>, pub(super) Arc<PeerLink>);
+
+impl Drop for LinkGuard {
+    fn drop(&mut self) {
+        self.1.conn.close(CloseReason::Protocol);
+        self.0.drop_link(&self.1);
+    }
+}
+
 /// Runs an authenticated connection as a link until closed, unless an existing link takes precedence.
 async fn run_link(
     core: Arc<PeerContext>,
@@ -125,13 +121,14 @@ async fn run_link(
 ) {
     let hello = handshake.hello.clone();
     let (link, queues, control) = PeerLink::new(conn, handshake, core.throttle.clone());
+    let guard = LinkGuard(Arc::clone(&core), Arc::clone(&link));
     if !core.register_link(&link, &hello) {
         return link.conn.close(CloseReason::Duplicate);
     }
     gossip_tasks::greet(&core, &link);
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
-    core.drop_link(&link);
+    drop(guard);
     if let ConnectionEnd::Refused(reason) = ended {
         core.note_refusal(link.node, reason);
     }
@@ -145,11 +142,10 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
     if core.link(to.node).is_some_and(is_there) {
         return Ok(());
     }
-    let conn = core
+    let dial = core
         .transport
-        .dial(to.node, &to.addrs, ALPN_PEER, timeouts::DIAL)
-        .await;
-    let conn = conn.map_err(|why| unreachable(to, why.to_string()))?;
+        .dial(to.node, &to.addrs, ALPN_PEER, timeouts::DIAL);
+    let conn = dial.await.map_err(|why| unreachable(to, why.to_string()))?;
     match core.handshake(&conn).await {
         Ok(handshake) => {
             // The new connection can lose against a dead link; the dialler then needs the address.
@@ -225,23 +221,14 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
     while !core.is_stopped() && core.is_member(node) {
         if addrs_to_dial(core, node).is_none() {
             backoff = BACKOFF_MIN;
-            tokio::select! {
-                _ = changes.changed() => {}
-                () = core.stopped() => return,
-            }
+            core.until_stopped(changes.changed()).await;
             continue;
         }
         // A short dial finds the end of an outage soon, and only a slow one outlasts a long round trip.
         let slow = async {
             sleep(timeouts::DIAL).await;
-            let mut pause = BACKOFF_MAX;
-            dial_repeatedly(
-                core,
-                node,
-                (&slots[1], timeouts::SLOW_HANDSHAKE),
-                &mut pause,
-            )
-            .await
+            let (slow, mut pause) = ((&slots[1], timeouts::SLOW_HANDSHAKE), BACKOFF_MAX);
+            dial_repeatedly(core, node, slow, &mut pause).await
         };
         // A second connection would replace the one that the member has made meanwhile.
         let linked =
@@ -260,10 +247,7 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
         if started.elapsed() > 2 * BACKOFF_MAX {
             backoff = BACKOFF_MIN;
         }
-        tokio::select! {
-            () = back_off(&mut backoff) => {}
-            () = core.stopped() => return,
-        }
+        core.until_stopped(back_off(&mut backoff)).await;
     }
 }
 

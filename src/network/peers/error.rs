@@ -216,12 +216,17 @@ impl PeersError {
         )
     }
 
+    /// Fails if `what` has more than `max` bytes.
+    pub(super) fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), Self> {
+        match bytes <= max {
+            true => Ok(()),
+            false => Err(Self::TooLarge { what, bytes, max }),
+        }
+    }
+
     /// Wraps an I/O error with the operation and the path.
     pub(crate) fn file(what: &'static str, path: &std::path::Path, source: io::Error) -> Self {
-        Self::File {
-            what,
-            path: path.to_path_buf(),
-            source,
-        }
+        let path = path.to_path_buf();
+        Self::File { what, path, source }
     }
 }

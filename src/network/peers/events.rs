@@ -13,7 +13,7 @@ use super::error::PeerRefusal;
 use crate::base::id::NodeId;
 
 /// Capacity of the event queue.
-pub const EVENTS_MAX: usize = 4096;
+const EVENTS_MAX: usize = 4096;
 
 /// A change in the cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,7 +73,8 @@ pub enum PeerEvent {
         /// The new value, or `None` after a deletion.
         value: Option<String>,
     },
-    /// The list of pending joiners changed.
+    /// The list of pending joiners changed. Like [`Self::Refused`], it wakes the services that reread
+    /// the members after any change.
     Pending,
     /// A node's clock is far from the local clock. Informational only.
     Skew {

@@ -36,15 +36,10 @@ pub(crate) fn read(path: &Path, max: usize) -> Result<Option<Vec<u8>>, PeersErro
         Err(e) => return Err(PeersError::file("open", path, e)),
     };
     let mut bytes = Vec::new();
-    let limit = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(|e| PeersError::file("read", path, e))?;
+    let read = file.take(max as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|e| PeersError::file("read", path, e))?;
     if bytes.len() > max {
-        return Err(PeersError::Damaged {
-            path: path.to_path_buf(),
-            why: format!("longer than {max} bytes"),
-        });
+        return Err(damaged(path, format!("longer than {max} bytes")));
     }
     Ok(Some(bytes))
 }

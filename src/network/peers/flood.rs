@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::key::{self, NodeKey, random_below};
+use super::key::{NodeKey, SignedBytes, take_random};
 use super::wire;
 use crate::base::id::NodeId;
 use crate::gossip::hash::hash_bytes;
@@ -35,13 +35,6 @@ struct FloodBody {
     payload: Vec<u8>,
 }
 
-/// The wire form of an announcement.
-#[derive(Debug, Serialize, Deserialize)]
-struct SignedFloodMessage {
-    body: Vec<u8>,
-    signature: ([u8; 32], [u8; 32]),
-}
-
 /// A verified announcement.
 #[derive(Debug)]
 pub(crate) struct VerifiedFloodMessage {
@@ -65,19 +58,11 @@ pub(crate) fn sign(
         number,
         payload,
     });
-    let signature = key.sign(&[DOMAIN, &body].concat());
-    let (mut low, mut high) = ([0; 32], [0; 32]);
-    for (to, from) in low.iter_mut().chain(high.iter_mut()).zip(signature) {
-        *to = from;
-    }
-    wire::encode(&SignedFloodMessage {
-        body,
-        signature: (low, high),
-    })
+    wire::encode(&SignedBytes::sign(key, DOMAIN, body))
 }
 
 /// The sequence numbers seen in an author's current epoch.
-#[derive(Debug, Clone)]
+#[derive(Debug, Default)]
 struct ReplayWindow {
     epoch: u64,
     newest: u64,
@@ -95,11 +80,7 @@ impl ReplayWindow {
 
     fn mark_seen(&mut self, epoch: u64, number: u64) {
         if epoch > self.epoch {
-            *self = Self {
-                epoch,
-                newest: number,
-                bits: [0; WORDS],
-            };
+            (self.epoch, self.newest, self.bits) = (epoch, number, [0; WORDS]);
         }
         let first = (self.newest + 1).max(number.saturating_sub(WINDOW - 1));
         for n in first..=number {
@@ -140,23 +121,17 @@ impl FloodFilter {
         cell: NodeId,
         is_member: impl Fn(NodeId) -> bool,
     ) -> Option<VerifiedFloodMessage> {
-        let signed: SignedFloodMessage = wire::decode(bytes).ok()?;
+        let signed: SignedBytes = wire::decode(bytes).ok()?;
         let body: FloodBody = wire::decode(&signed.body).ok()?;
         let fits = body.cell == cell && body.payload.len() <= ANNOUNCE_BYTES_MAX;
         let window = self.0.get(&body.author);
         let fresh = window.is_none_or(|w| w.is_new(body.epoch, body.number));
         // Check the signature last, because verification is expensive and duplicates are common.
-        if !fits || !fresh || !is_member(body.author) || !is_signed(&signed, body.author) {
+        if !fits || !fresh || !is_member(body.author) || !signed.is_signed_by(body.author, DOMAIN) {
             return None;
         }
-        self.0
-            .entry(body.author)
-            .or_insert(ReplayWindow {
-                epoch: body.epoch,
-                newest: body.number,
-                bits: [0; WORDS],
-            })
-            .mark_seen(body.epoch, body.number);
+        let window = self.0.entry(body.author).or_default();
+        window.mark_seen(body.epoch, body.number);
         Some(VerifiedFloodMessage {
             author: body.author,
             id: BroadcastId {
@@ -173,25 +148,11 @@ impl FloodFilter {
     }
 }
 
-fn is_signed(signed: &SignedFloodMessage, author: NodeId) -> bool {
-    let mut signature = [0; 64];
-    let halves = signed.signature.0.iter().chain(&signed.signature.1);
-    for (to, from) in signature.iter_mut().zip(halves) {
-        *to = *from;
-    }
-    key::verify(author, &[DOMAIN, &signed.body].concat(), &signature)
-}
-
 /// How many peers an announcement is passed to in a cell of `nodes`: max(5, 3 log10 N).
 pub(crate) fn fanout(nodes: usize) -> usize {
-    let mut log = 0;
-    // In thirds of a decade: 3 log10 N, rounded down.
-    for step in [3, 5, 10, 22, 47, 100, 216, 465, 1000, 2155, 4642, 10_000] {
-        if nodes >= step {
-            log += 1;
-        }
-    }
-    FANOUT_MIN.max(log)
+    // Each step is a third of a decade, so their number is 3 log10 N, rounded down.
+    let steps = [3, 5, 10, 22, 47, 100, 216, 465, 1000, 2155, 4642, 10_000];
+    FANOUT_MIN.max(steps.partition_point(|step| *step <= nodes))
 }
 
 /// Chooses the recipients of an announcement: the two neighbours of position `place` on the ring of
@@ -216,12 +177,9 @@ pub(crate) fn choose_recipients<T: Clone>(
     rest.sort_by_key(|at| peers.get(*at).map(|(rtt, _)| *rtt));
     let mut far = rest.split_off((want - chosen.len()).div_ceil(2).min(rest.len()));
     chosen.append(&mut rest);
-    while chosen.len() < want && !far.is_empty() {
-        let at = usize::try_from(random_below(far.len() as u64)).unwrap_or(0);
-        chosen.push(far.swap_remove(at));
-    }
-    let peer = |at: usize| peers.get(at).map(|(_, p)| p.clone());
-    chosen.into_iter().filter_map(peer).collect()
+    let random = std::iter::from_fn(|| take_random(&mut far));
+    let chosen = chosen.into_iter().chain(random).take(want);
+    chosen.map(|at| peers[at].1.clone()).collect()
 }
 
 #[cfg(test)]

@@ -94,9 +94,7 @@ pub(crate) struct GossipState {
 pub(super) fn synthetic_addr(node: NodeId) -> SocketAddr {
     let hash = blake3::derive_key("cellfs 2026 gossip address", &node.0);
     let mut ip = [0xfd; 16];
-    for (to, from) in ip.iter_mut().skip(1).zip(hash) {
-        *to = from;
-    }
+    ip[1..].copy_from_slice(&hash[..15]);
     SocketAddr::new(Ipv6Addr::from(ip).into(), 1)
 }
 
@@ -135,9 +133,7 @@ impl GossipState {
             return too_large("a key of the state", key.len(), STATE_KEY_BYTES_MAX);
         }
         let bytes = value.as_ref().map_or(0, String::len);
-        if bytes > STATE_VALUE_BYTES_MAX {
-            return too_large("a value of the state", bytes, STATE_VALUE_BYTES_MAX);
-        }
+        PeersError::check_size("a value of the state", bytes, STATE_VALUE_BYTES_MAX)?;
         let keys = lock(&self.own).len();
         if value.is_some() && keys >= STATE_KEYS_MAX && !lock(&self.own).contains_key(key) {
             return too_large("the state in keys", keys, STATE_KEYS_MAX);
@@ -188,23 +184,5 @@ impl GossipState {
     /// Returns whether the node is alive, according to a link or to gossip.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         lock(&self.alive).contains(&node)
-    }
-
-    /// Aborts chitchat, simulating a panic.
-    #[cfg(test)]
-    pub(crate) fn kill(&self) {
-        if let Some(handle) = &*lock(&self.handle) {
-            handle.abort();
-        }
-    }
-
-    /// Starts a chitchat round with each node.
-    pub(super) fn push(&self, nodes: &[NodeId]) {
-        let handle = lock(&self.handle).clone();
-        for node in nodes {
-            if let Some(handle) = &handle {
-                let _ = handle.gossip(synthetic_addr(*node));
-            }
-        }
     }
 }

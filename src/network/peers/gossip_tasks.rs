@@ -25,7 +25,7 @@ use super::core::PeerContext;
 use super::events::PeerEvent;
 use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, synthetic_addr};
 use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
-use super::key::random_below;
+use super::key::take_random;
 use super::large_cell;
 use super::link::PeerLink;
 use crate::base::id::NodeId;
@@ -206,12 +206,8 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         if pushed {
             start_rounds(&core, PUSH_PEERS);
         }
-        let members = core.with_log(|log| log.members().count());
-        pace.note_links(
-            core.links().len(),
-            members.saturating_sub(1),
-            Instant::now(),
-        );
+        let others = core.with_log(|log| log.members().count().saturating_sub(1));
+        pace.note_links(core.links().len(), others, Instant::now());
         if alive != *lock(&gossip.alive) || gossip.has_partial_delta.swap(false, Ordering::Relaxed)
         {
             pace.note_change(Instant::now());
@@ -227,13 +223,8 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
 /// Starts a round with each of `count` random linked peers.
 fn start_rounds(core: &PeerContext, count: usize) {
     let mut peers = core.links();
-    let mut chosen = Vec::new();
-    while chosen.len() < count && !peers.is_empty() {
-        chosen.push(
-            peers.swap_remove(usize::try_from(random_below(peers.len() as u64)).unwrap_or(0)),
-        );
-    }
-    start_rounds_with(core, &chosen);
+    let chosen = std::iter::from_fn(|| take_random(&mut peers)).take(count);
+    start_rounds_with(core, &chosen.collect::<Vec<_>>());
 }
 
 /// Starts a round with a newly connected peer.
@@ -247,9 +238,10 @@ fn start_rounds_with(core: &PeerContext, links: &[Arc<PeerLink>]) {
         for link in links {
             large_cell::start_round(core, link);
         }
-    } else {
-        let nodes: Vec<NodeId> = links.iter().map(|link| link.node).collect();
-        core.gossip.push(&nodes);
+    } else if let Some(handle) = &*lock(&core.gossip.handle) {
+        for link in links {
+            let _fails_after_its_end = handle.gossip(synthetic_addr(link.node));
+        }
     }
 }
 
@@ -316,11 +308,10 @@ fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
     }
     let mut seen = lock(&core.gossip.seen);
     seen.retain(|n, _| core.is_member(*n));
-    for (_, state) in seen
-        .iter_mut()
-        .filter(|it| is_undone(it.0, it.1.generation))
-    {
-        (state.generation, state.version) = (0, 0);
+    for (node, state) in seen.iter_mut() {
+        if is_undone(node, state.generation) {
+            (state.generation, state.version) = (0, 0);
+        }
     }
     let mut changes = GossipChanges::new();
     for (id, state) in chitchat.node_states() {
@@ -330,19 +321,15 @@ fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
             && !is_undone(&node, id.generation_id)
         {
             let stamp = (id.generation_id, state.max_version());
-            let keys = seen
-                .entry(node)
-                .or_default()
-                .advance(stamp, state.key_values());
+            let known = seen.entry(node).or_default();
+            let keys = known.advance(stamp, state.key_values());
             changes.extend(keys.into_iter().map(|(key, value)| (node, key, value)));
         }
     }
     for (_, record) in table.records().filter(|(_, r)| r.identity != core.me) {
         let (node, stamp) = (record.identity, (record.generation, record.state.version()));
-        let keys = seen
-            .entry(node)
-            .or_default()
-            .advance(stamp, record.state.iter());
+        let known = seen.entry(node).or_default();
+        let keys = known.advance(stamp, record.state.iter());
         changes.extend(keys.into_iter().map(|(key, value)| (node, key, value)));
     }
     changes
@@ -357,8 +344,8 @@ fn live_members(
     let directory = lock(&core.gossip.directory).clone();
     let seen = lock(&core.gossip.seen);
     let leaving = |n: &NodeId| {
-        let values = seen.get(n).map(|s| &s.values);
-        values.is_some_and(|v| v.contains_key(KEY_LEAVING))
+        seen.get(n)
+            .is_some_and(|it| it.values.contains_key(KEY_LEAVING))
     };
     let now = Instant::now();
     for (id, state) in chitchat.node_states() {
@@ -379,10 +366,8 @@ fn live_members(
 fn emit_changes(core: &PeerContext, changes: GossipChanges) {
     for (node, key, value) in changes {
         if key == KEY_ADDRS {
-            let said: Vec<SocketAddr> = value
-                .iter()
-                .flat_map(|v| v.split(',').filter_map(|a| a.parse().ok()))
-                .collect();
+            let listed = value.iter().flat_map(|it| it.split(','));
+            let said: Vec<SocketAddr> = listed.filter_map(|it| it.parse().ok()).collect();
             let seen = core.link(node).and_then(|l| l.conn.addr());
             core.record_addrs(node, seen, &said);
         } else if key.starts_with(KEY_PENDING) {

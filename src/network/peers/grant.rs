@@ -95,10 +95,8 @@ pub(crate) struct JoinResponse {
 impl JoinResponse {
     /// Creates a refusal without a token proof.
     pub(crate) fn refuse(why: PeerRefusal) -> Self {
-        Self {
-            outcome: Err(why),
-            proof: None,
-        }
+        let (outcome, proof) = (Err(why), None);
+        Self { outcome, proof }
     }
 
     /// Creates a response with the issuer's proof.
@@ -120,10 +118,8 @@ pub(crate) fn joiner_proof(
     joiner: NodeId,
     member: NodeId,
 ) -> [u8; 32] {
-    mac(
-        &token.proof_key(),
-        &[b"joiner", exporter, &joiner.0, &member.0],
-    )
+    let key = token.proof_key();
+    mac(&key, &[b"joiner", exporter, &joiner.0, &member.0])
 }
 
 /// Computes the issuer's proof over the outcome.
@@ -133,23 +129,15 @@ pub(crate) fn issuer_proof(
     joiner: NodeId,
     outcome: &Result<JoinGrant, PeerRefusal>,
 ) -> [u8; 32] {
-    let outcome_hash = blake3::hash(&wire::encode(outcome));
-    mac(
-        key,
-        &[b"issuer", exporter, &joiner.0, outcome_hash.as_bytes()],
-    )
+    let hash = blake3::hash(&wire::encode(outcome));
+    mac(key, &[b"issuer", exporter, &joiner.0, hash.as_bytes()])
 }
 
 /// The bytes that a joiner signs for [`JoinMethod::Signed`]; they are valid for one TLS session
 /// only.
 pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: NodeId) -> Vec<u8> {
-    [
-        &b"cellfs join signature v1\0"[..],
-        exporter,
-        &joiner.0,
-        &member.0,
-    ]
-    .concat()
+    let domain = b"cellfs join signature v1\0".as_slice();
+    [domain, exporter, &joiner.0, &member.0].concat()
 }
 
 /// Compares two proofs in constant time.

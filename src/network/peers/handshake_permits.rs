@@ -12,10 +12,7 @@ use crate::base::sync::lock;
 const UNAUTHENTICATED_PER_ADDR_MAX: usize = 128;
 
 /// The permit for an unauthenticated connection, released on drop.
-pub(crate) struct HandshakePermit {
-    pub(super) _place: AddressPermit,
-    pub(super) _slot: OwnedSemaphorePermit,
-}
+pub(super) type HandshakePermit = (AddressPermit, OwnedSemaphorePermit);
 
 /// Counts unauthenticated connections per IP address, so a single address cannot take every permit.
 #[derive(Debug, Default, Clone)]

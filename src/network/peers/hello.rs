@@ -181,12 +181,9 @@ pub(crate) async fn write_preamble(send: &mut SendStream, version: u16) -> std::
 
 /// Reads the first frame and compares versions.
 pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<(), HandshakeAbort> {
-    let first: ProtocolPreamble = read_frame(recv, 64)
-        .await
-        .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
-    if first.magic != MAGIC {
-        return Err(HandshakeAbort::Refuse(PeerRefusal::Malformed));
-    }
+    let first = read_frame::<ProtocolPreamble>(recv, 64).await.ok();
+    let first = first.filter(|it| it.magic == MAGIC);
+    let first = first.ok_or(HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
     if first.version != ours {
         // The fields are named from the receiver's point of view.
         return Err(HandshakeAbort::Refuse(PeerRefusal::Version {
@@ -220,12 +217,8 @@ fn complete_handshake(
     let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
     let can_resume = hello.addrs.contains(&RESUME_MARK);
     hello.addrs.truncate(ADDRS_MAX);
-    hello.release = hello
-        .release
-        .chars()
-        .filter(|c| !c.is_control())
-        .take(40)
-        .collect();
+    let printable = hello.release.chars().filter(|c| !c.is_control());
+    hello.release = printable.take(40).collect();
     CompletedHandshake {
         hello,
         skew_ms,
@@ -239,10 +232,8 @@ fn complete_handshake(
 fn skew(theirs_ms: u64, asked: Instant) -> i64 {
     let half = u64::try_from(asked.elapsed().as_millis() / 2).unwrap_or(0);
     let ours = clock::now_ms().saturating_sub(half);
-    let ours = i64::try_from(ours).unwrap_or(i64::MAX);
-    i64::try_from(theirs_ms)
-        .unwrap_or(i64::MAX)
-        .saturating_sub(ours)
+    let [theirs, ours] = [theirs_ms, ours].map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
+    theirs.saturating_sub(ours)
 }
 
 /// Checks the sender's membership against the local log.

@@ -90,15 +90,9 @@ impl InviteLedger {
         };
         self.by_name
             .retain(|_, i| i.expires_s.saturating_add(REMEMBER_S) > now_s);
-        while self.by_name.len() >= INVITES_MAX {
-            let Some(oldest) = self
-                .by_name
-                .iter()
-                .min_by_key(|(_, i)| i.expires_s)
-                .map(|(n, _)| *n)
-            else {
-                break;
-            };
+        while self.by_name.len() >= INVITES_MAX
+            && let Some((&oldest, _)) = self.by_name.iter().min_by_key(|(_, it)| it.expires_s)
+        {
             self.by_name.remove(&oldest);
         }
         self.by_name.insert(token.public(), invite);
@@ -112,24 +106,16 @@ impl InviteLedger {
 
     /// The terms of a ticket in the ledger; `issuer` is this node.
     pub(crate) fn terms(&self, name: &TokenName, issuer: NodeId) -> Option<TicketTerms> {
-        let invite = self.by_name.get(name)?;
-        Some(TicketTerms::new(
-            issuer,
-            &invite.token,
-            invite.uses,
-            invite.expires_s,
-        ))
+        let it = self.by_name.get(name)?;
+        Some(TicketTerms::new(issuer, &it.token, it.uses, it.expires_s))
     }
 
     /// The terms of all valid tickets that no node has used here.
     pub(crate) fn unused_terms(&self, issuer: NodeId, now_s: u64) -> Vec<TicketTerms> {
-        let unused = self
-            .by_name
-            .iter()
-            .filter(|(_, i)| i.redeemed_by.is_empty() && i.expires_s > now_s);
-        unused
-            .filter_map(|(name, _)| self.terms(name, issuer))
-            .collect()
+        let all = self.by_name.values();
+        let unused = all.filter(|it| it.redeemed_by.is_empty() && it.expires_s > now_s);
+        let terms = unused.map(|it| TicketTerms::new(issuer, &it.token, it.uses, it.expires_s));
+        terms.collect()
     }
 
     /// Records a use by a node with a valid token proof.

@@ -48,23 +48,15 @@ impl CellMembership {
         let client = JoinClient::open(config).await?;
         let mut last = PeersError::BadTicket("it names no node");
         for node in &ticket.nodes {
-            let asked = client
-                .by_token(node, &ticket.token, Some(ticket.cell))
-                .await;
-            match asked {
+            let asked = client.by_token(node, &ticket.token, Some(ticket.cell));
+            match asked.await {
+                // A member that answered explains more than one that is down.
+                Err(PeersError::Unreachable { .. }) if matches!(last, PeersError::Refused(_)) => {}
                 // Another node may still reach the issuer.
                 Err(
                     e @ (PeersError::Unreachable { .. }
                     | PeersError::Refused(PeerRefusal::IssuerUnreachable | PeerRefusal::Busy)),
-                ) => {
-                    // A member that answered explains more than one that is down.
-                    if !matches!(
-                        (&last, &e),
-                        (PeersError::Refused(_), PeersError::Unreachable { .. })
-                    ) {
-                        last = e;
-                    }
-                }
+                ) => last = e,
                 outcome => return client.finish(outcome).await,
             }
         }
@@ -109,16 +101,12 @@ impl CellMembership {
 /// Identifies the node at a host. Fails on a protocol mismatch before any secret is used.
 async fn discover_node(config: &PeerConfig, host: &str) -> Result<NodeAddr, PeersError> {
     let found = fetch_node_info(host, config.join_dial_timeout).await?;
-    if found.protocol != config.protocol {
-        return Err(PeersError::Refused(PeerRefusal::Version {
-            theirs: found.protocol,
-            ours: config.protocol,
-        }));
+    let (theirs, ours) = (found.protocol, config.protocol);
+    if theirs != ours {
+        return Err(PeerRefusal::Version { theirs, ours }.into());
     }
-    Ok(NodeAddr {
-        node: found.node,
-        addrs: found.addrs,
-    })
+    let (node, addrs) = (found.node, found.addrs);
+    Ok(NodeAddr { node, addrs })
 }
 
 /// Which node can check the proof of a token.
@@ -159,11 +147,8 @@ impl<'a> JoinClient<'a> {
         if !log.is_member(me) || !log.is_member(from.node) {
             return Err(PeerRefusal::NotMember.into());
         }
-        let mut book: AddressBook = grant
-            .nodes
-            .iter()
-            .map(|n| (n.node, n.clone().bounded().addrs))
-            .collect();
+        let nodes = grant.nodes.into_iter().map(NodeAddr::bounded);
+        let mut book: AddressBook = nodes.map(|it| (it.node, it.addrs)).collect();
         // Put the address known to work first.
         let known = book.entry(from.node).or_default();
         known.retain(|a| !from.addrs.contains(a));
@@ -176,11 +161,8 @@ impl<'a> JoinClient<'a> {
             book,
             paths,
         };
-        let stored = cell.clone();
-        tokio::task::spawn_blocking(move || stored.store())
-            .await
-            .map_err(|_| PeersError::Stopping)??;
-        Ok(cell)
+        let stored = tokio::task::spawn_blocking(move || cell.store().map(|()| cell));
+        stored.await.map_err(|_| PeersError::Stopping)?
     }
 
     /// Dials a member, retrying early failures. A slow or busy member may abandon the handshake
@@ -235,17 +217,12 @@ impl<'a> JoinClient<'a> {
         token: &InviteToken,
         cell: Option<NodeId>,
     ) -> JoinOutcome {
-        match self
-            .prove_token(to, token, cell, TokenProof::ForIssuer)
-            .await
-        {
+        let prove = |kind| self.prove_token(to, token, cell, kind);
+        match prove(TokenProof::ForIssuer).await {
             Err(PeersError::Refused(PeerRefusal::IssuerUnreachable)) => {}
             outcome => return outcome,
         }
-        match self
-            .prove_token(to, token, cell, TokenProof::ForAnyMember)
-            .await
-        {
+        match prove(TokenProof::ForAnyMember).await {
             // The member runs the first release, in which only the issuer redeems a ticket.
             Err(PeersError::Refused(PeerRefusal::Malformed)) => {
                 Err(PeerRefusal::IssuerUnreachable.into())
@@ -281,17 +258,12 @@ impl<'a> JoinClient<'a> {
         let (answer, ..): (JoinResponse, _, _) =
             self.ask((&conn, to), method, RESPONSE_BYTES_MAX).await?;
         conn.close(CloseReason::Done);
-        let proved = answer.proof.is_some_and(|proof| {
-            constant_time_eq(
-                &proof,
-                &issuer_proof(&answer_key, &exporter, me, &answer.outcome),
-            )
-        });
-        let grant = match answer.outcome {
-            Ok(grant) if proved => grant,
-            Ok(_) => return Err(PeersError::ImpostorOrWrongNode(to.node.short())),
-            Err(why) => return Err(why.into()),
-        };
+        let expected = issuer_proof(&answer_key, &exporter, me, &answer.outcome);
+        let grant = answer.outcome?;
+        let proof = answer.proof;
+        if !proof.is_some_and(|it| constant_time_eq(&it, &expected)) {
+            return Err(PeersError::ImpostorOrWrongNode(to.node.short()));
+        }
         if cell.is_some_and(|c| c != grant.cell) {
             return Err(PeerRefusal::OtherCell.into());
         }
@@ -303,13 +275,9 @@ impl<'a> JoinClient<'a> {
         let (offer, mut send, mut recv): (Result<PairingOffer, PeerRefusal>, _, _) = self
             .ask((&conn, to), JoinMethod::Code, REQUEST_BYTES_MAX)
             .await?;
-        let tag = match offer {
-            Ok(offer) => offer.cell_tag,
-            Err(why) => {
-                conn.close(CloseReason::Done);
-                return Err(why.into());
-            }
-        };
+        let tag = offer
+            .inspect_err(|_| conn.close(CloseReason::Done))?
+            .cell_tag;
         let code = pending::code(self.config.key.node(), to.node, &tag);
         if !confirm(code).await {
             conn.close(CloseReason::Done);
@@ -318,11 +286,8 @@ impl<'a> JoinClient<'a> {
         if let Err(e) = write_frame(&mut send, &PairingConfirmation).await {
             return Err(connection_error(&conn, to, e.to_string()).await);
         }
-        let answer = timeout(
-            PENDING_TIME,
-            read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX),
-        );
-        let answer = match answer.await {
+        let answer = read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX);
+        let answer = match timeout(PENDING_TIME, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(e)) => return Err(connection_error(&conn, to, e.to_string()).await),
             Err(_) => return Err(PeerRefusal::NotAdmitted.into()),
@@ -350,8 +315,6 @@ async fn connection_error(conn: &QuicConnection, to: &NodeAddr, why: String) -> 
     match hello::diagnose_failure(conn, why).await {
         HandshakeError::Refused(why) => why.into(),
         HandshakeError::Failed(why) => unreachable(to, why),
-        HandshakeError::Refusing(_) | HandshakeError::Duplicate => {
-            unreachable(to, "it closed".to_owned())
-        }
+        _ => unreachable(to, "it closed".to_owned()),
     }
 }

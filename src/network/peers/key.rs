@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+use serde::{Deserialize, Serialize};
 
 use super::error::PeersError;
 use super::files;
@@ -95,29 +96,53 @@ impl NodeKey {
 
 /// Returns whether `node` signed the message. Rejects weak keys and malleable signatures.
 #[must_use]
-pub fn verify(node: NodeId, message: &[u8], signature: &[u8; 64]) -> bool {
-    VerifyingKey::from_bytes(&node.0).is_ok_and(|key| {
-        key.verify_strict(message, &Signature::from_bytes(signature))
-            .is_ok()
-    })
+pub fn verify(node: NodeId, message: &[u8], signature: &[u8]) -> bool {
+    let check = || {
+        VerifyingKey::from_bytes(&node.0)?
+            .verify_strict(message, &Signature::from_slice(signature)?)
+    };
+    check().is_ok()
+}
+
+/// Bytes with their signature, as they are sent and stored. The domain keeps a signature from being
+/// reused for another purpose.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SignedBytes {
+    pub(super) body: Vec<u8>,
+    /// In halves, because serde encodes no array of more than 32 items.
+    signature: [[u8; 32]; 2],
+}
+
+impl SignedBytes {
+    pub(super) fn sign(key: &NodeKey, domain: &[u8], body: Vec<u8>) -> Self {
+        let (whole, mut signature) = (key.sign(&[domain, &body].concat()), [[0; 32]; 2]);
+        signature.as_flattened_mut().copy_from_slice(&whole);
+        Self { body, signature }
+    }
+
+    pub(super) fn is_signed_by(&self, node: NodeId, domain: &[u8]) -> bool {
+        let message = [domain, &self.body].concat();
+        verify(node, &message, self.signature.as_flattened())
+    }
 }
 
 /// Random bytes from the system.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], PeersError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|e| {
-        PeersError::file(
-            "read",
-            Path::new("/dev/urandom"),
-            std::io::Error::other(e.to_string()),
-        )
-    })?;
+    let filled = getrandom::fill(&mut bytes).map_err(|it| std::io::Error::other(it.to_string()));
+    filled.map_err(|error| PeersError::file("read", Path::new("/dev/urandom"), error))?;
     Ok(bytes)
 }
 
 /// Returns a random number below `below`, for jitter and sampling. Not for secrets.
 pub(crate) fn random_below(below: u64) -> u64 {
     random::<8>().map_or(0, |b| u64::from_le_bytes(b) % below.max(1))
+}
+
+/// Removes and returns a random item.
+pub(super) fn take_random<T>(items: &mut Vec<T>) -> Option<T> {
+    let at = usize::try_from(random_below(items.len() as u64)).ok()?;
+    (at < items.len()).then(|| items.swap_remove(at))
 }
 
 #[cfg(test)]

@@ -196,9 +196,7 @@ impl PeerLink {
         &self,
         (send, recv): (SendStream, RecvStream),
     ) -> (SendStream, RecvStream) {
-        (
-            send.throttled(&self.throttle),
-            recv.throttled(&self.throttle),
-        )
+        let throttle = &self.throttle;
+        (send.throttled(throttle), recv.throttled(throttle))
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::admit::{all_pending, prune_pending};
 use super::bulk_connections::IDLE_MAX;
@@ -66,8 +66,6 @@ pub struct MemberInfo {
     pub version: Option<String>,
     /// Unix time in milliseconds of the last membership change, by the signer's clock.
     pub since_ms: u64,
-    /// The remote clock minus the local clock, measured in the handshake.
-    pub clock_skew_ms: Option<i64>,
     /// Whether the node joined with a ticket that was used more often than it allows.
     pub surplus: bool,
     /// Whether the node is a member that may only read.
@@ -92,7 +90,6 @@ pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
             rtt_ms: None,
             version: None,
             since_ms: 0,
-            clock_skew_ms: None,
             surplus: false,
             read_only: false,
         });
@@ -106,53 +103,40 @@ fn member_info(
     status: MemberStatus,
     surplus: bool,
 ) -> MemberInfo {
-    let us = node == core.me;
-    let link = core.link(node);
+    let (is_us, link) = (node == core.me, core.link(node));
+    let is_alive = link.is_some() || core.gossip.is_alive(node);
     let (name, since_ms, state) = match status {
         MemberStatus::Forgotten { name, since_ms } => (name, since_ms, MemberState::Forgotten),
         MemberStatus::Left { name, since_ms } => (name, since_ms, MemberState::Left),
-        MemberStatus::Member { name, since_ms, .. } if us => (name, since_ms, MemberState::Us),
-        MemberStatus::Member { name, since_ms, .. } => {
-            if link.is_some() || core.gossip.is_alive(node) {
-                (name, since_ms, MemberState::Alive)
-            } else {
-                (name, since_ms, MemberState::Unreachable)
-            }
+        MemberStatus::Member { name, since_ms, .. } if is_us => (name, since_ms, MemberState::Us),
+        MemberStatus::Member { name, since_ms, .. } if is_alive => {
+            (name, since_ms, MemberState::Alive)
         }
+        MemberStatus::Member { name, since_ms, .. } => (name, since_ms, MemberState::Unreachable),
+    };
+    let conn = link.as_ref().map(|it| &it.conn);
+    let (full_name, addr, version) = if is_us {
+        let version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        let addr = core.own_addrs().first().copied();
+        (Some(core.config.name.clone()), addr, version)
+    } else {
+        let version = link.as_ref().map(|it| it.release.clone());
+        let addr = conn.and_then(|it| it.addr());
+        let addr = addr.or_else(|| core.addrs_of(node).first().copied());
+        (core.gossip.value(node, KEY_NAME), addr, version)
     };
     // A certificate holds only the start of a long name.
-    let full_name = if us {
-        Some(core.config.name.clone())
-    } else {
-        core.gossip.value(node, KEY_NAME)
-    };
-    let name = full_name
-        .filter(|full| {
-            full.get(..full.floor_char_boundary(NODE_NAME_BYTES_MAX)) == Some(name.as_str())
-        })
-        .unwrap_or(name);
-    let addr = if us {
-        core.own_addrs().first().copied()
-    } else {
-        let live = link.as_ref().and_then(|l| l.conn.addr());
-        live.or_else(|| core.addrs_of(node).first().copied())
-    };
-    let rtt = link.as_ref().and_then(|l| l.conn.rtt());
-    let ours = || env!("CARGO_PKG_VERSION").to_owned();
+    let full_name =
+        full_name.filter(|it| it[..it.floor_char_boundary(NODE_NAME_BYTES_MAX)] == name);
     MemberInfo {
         node,
-        name,
+        name: full_name.unwrap_or(name),
         state,
         connected: link.is_some(),
         addr,
-        rtt_ms: rtt.map(|d| d.as_secs_f64() * 1000.0),
-        version: if us {
-            Some(ours())
-        } else {
-            link.as_ref().map(|l| l.release.clone())
-        },
+        rtt_ms: conn.and_then(|it| Some(it.rtt()?.as_secs_f64() * 1000.0)),
+        version,
         since_ms,
-        clock_skew_ms: link.map(|l| l.skew_ms),
         surplus,
         read_only: core.with_log(|r| r.is_read_only(node)),
     }
@@ -172,14 +156,12 @@ pub(crate) fn publish(core: &PeerContext) {
 pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
     let mut changes = core.changes.subscribe();
     loop {
-        tokio::select! {
-            () = sleep(IDLE_PAUSE) => {}
-            _ = changes.changed() => {}
-            () = core.stopped() => return,
-        }
-        tokio::select! {
-            () = sleep(HOUSEKEEPING_INTERVAL) => {}
-            () = core.stopped() => return,
+        let pause = async {
+            let _idle = timeout(IDLE_PAUSE, changes.changed()).await;
+            sleep(HOUSEKEEPING_INTERVAL).await;
+        };
+        if core.until_stopped(pause).await.is_none() {
+            return;
         }
         verifier_sync::merge(&core, Vec::new()).await;
         publish(&core);

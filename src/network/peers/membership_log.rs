@@ -123,17 +123,6 @@ impl MembershipLog {
         matches!(body, StatementBody::Leave(l) if self.signed_by(l.subject).len() < self.certificates_of(l.subject).len())
     }
 
-    /// Returns the opaque head notes in the `Forget` statements about a forgotten node.
-    pub(crate) fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
-        if !matches!(self.status(node), Some(MemberStatus::Forgotten { .. })) {
-            return Vec::new();
-        }
-        self.forgets()
-            .filter(|(_, f)| f.subject == node)
-            .map(|(_, f)| f.heads.clone())
-            .collect()
-    }
-
     /// Adds and returns the new, valid statements. Drops the rest.
     pub(crate) fn add(
         &mut self,
@@ -150,11 +139,8 @@ impl MembershipLog {
 
     /// Like [`Self::add`], without signature checks, for statements from the local disk.
     pub(crate) fn add_trusted(&mut self, batch: Vec<SignedStatement>) -> Result<(), PeersError> {
-        let waiting = batch
-            .into_iter()
-            .filter_map(|s| s.body().map(|b| (s, b)))
-            .collect();
-        self.add_verified(waiting).map(|_| ())
+        let waiting = batch.into_iter().filter_map(|s| s.body().map(|b| (s, b)));
+        self.add_verified(waiting.collect()).map(drop)
     }
 
     fn add_verified(
@@ -178,11 +164,9 @@ impl MembershipLog {
                 if self.statements.contains_key(&id) {
                     continue;
                 }
-                let limit = match body {
-                    StatementBody::Certificate(_) | StatementBody::ReadOnlyCertificate(_) => {
-                        STATEMENTS_MAX - STATEMENTS_RESERVED
-                    }
-                    StatementBody::Forget(_) | StatementBody::Leave(_) => STATEMENTS_MAX,
+                let limit = match body.certificate() {
+                    Some(_) => STATEMENTS_MAX - STATEMENTS_RESERVED,
+                    None => STATEMENTS_MAX,
                 };
                 if self.statements.len() >= limit {
                     full = true;
@@ -213,32 +197,20 @@ impl MembershipLog {
         let mut at = node;
         while chain.len() <= CHAIN_MAX {
             // An issuer that came back as a read-only member needs its earlier certificate.
-            let status = self
-                .status(at)
-                .filter(|_| at == node || !self.is_read_only(at));
-            let Some(MemberStatus::Member { certificate, .. }) = status else {
-                // The issuer is no longer a member. Any certificate of the issuer continues the
-                // chain.
-                let Some((statement, issuer)) = self.best_certificate(at) else {
-                    break;
-                };
-                chain.push(statement);
-                if issuer == at {
-                    break;
-                }
-                at = issuer;
-                continue;
+            let is_current = at == node || !self.is_read_only(at);
+            let certificate = match self.status(at) {
+                Some(MemberStatus::Member { certificate, .. }) if is_current => Some(certificate),
+                // The issuer is no longer a member. Any of its certificates continues the chain.
+                _ => self.best_certificate(at),
             };
-            let found = self.statements.get(certificate);
-            let Some((statement, c)) = found.and_then(|(s, body)| Some((s, body.certificate()?)))
-            else {
+            let Some((statement, body)) = certificate.and_then(|id| self.statements.get(id)) else {
                 break;
             };
             chain.push(statement.clone());
-            if c.issuer == at {
+            if body.signer() == at {
                 break;
             }
-            at = c.issuer;
+            at = body.signer();
         }
         chain
     }
@@ -300,37 +272,25 @@ impl MembershipLog {
         for (id, c) in self.certificates() {
             if matches!(self.status(c.subject), Some(MemberStatus::Member { certificate, .. }) if certificate == id)
             {
-                by_serial
-                    .entry(c.serial)
-                    .or_default()
-                    .push((c.time_ms, c.subject));
+                let users = by_serial.entry(c.serial).or_default();
+                users.push((c.time_ms, c.subject));
             }
         }
         let mut surplus = HashSet::new();
         for (serial, mut users) in by_serial {
             users.sort_unstable();
-            surplus.extend(
-                users
-                    .iter()
-                    .skip(allowed_uses(serial))
-                    .map(|(_, node)| *node),
-            );
+            surplus.extend(users.iter().skip(allowed_uses(serial)).map(|it| it.1));
         }
         surplus
     }
 
-    fn best_certificate(&self, node: NodeId) -> Option<(SignedStatement, NodeId)> {
+    /// Prefers a certificate to write, and then the issuer nearest to the founder.
+    fn best_certificate(&self, node: NodeId) -> Option<&StatementId> {
         let depths = self.depths();
-        self.certificates()
-            .filter(|(_, c)| c.subject == node)
-            .min_by_key(|(id, c)| {
-                (
-                    self.is_read_only_certificate(id),
-                    depths.get(&c.issuer).copied(),
-                    **id,
-                )
-            })
-            .and_then(|(id, c)| Some((self.statements.get(id)?.0.clone(), c.issuer)))
+        let own = self.certificates().filter(|(_, c)| c.subject == node);
+        let ranks =
+            own.map(|(id, c)| (self.is_read_only_certificate(id), depths.get(&c.issuer), id));
+        ranks.min().map(|(.., id)| id)
     }
 
     fn certificates(&self) -> impl Iterator<Item = (&StatementId, &MemberCertificate)> {
@@ -378,8 +338,7 @@ impl MembershipLog {
                 evaluator.forget(forget);
             }
         }
-        let statuses = evaluator.statuses();
-        self.statuses = statuses;
+        self.statuses = evaluator.statuses();
         let mut hasher = blake3::Hasher::new();
         for id in self.statements.keys() {
             hasher.update(id);
@@ -431,10 +390,8 @@ impl<'a> MembershipEvaluator<'a> {
             if let StatementBody::Leave(l) = body {
                 // A node can end only its own certificates.
                 let is_own = |id: &&StatementId| {
-                    log.statements
-                        .get(*id)
-                        .and_then(|(_, body)| body.certificate())
-                        .is_some_and(|c| c.subject == l.subject)
+                    let ended = log.statements.get(*id).and_then(|it| it.1.certificate());
+                    ended.is_some_and(|c| c.subject == l.subject)
                 };
                 evaluator.ended.extend(l.ends.iter().filter(is_own));
                 let entry = evaluator.left.entry(l.subject).or_default();
@@ -479,13 +436,9 @@ impl<'a> MembershipEvaluator<'a> {
         let Some(&open) = self.holders.get(&signer) else {
             return false;
         };
-        let kept = |list: Option<&(HashSet<StatementId>, u64)>| {
-            list.is_some_and(|(keep, _)| keep.contains(id))
-        };
-        if self.forgotten.contains_key(&signer) && !kept(self.forgotten.get(&signer)) {
-            return false;
-        }
-        open || kept(self.left.get(&signer))
+        let keeps = |(keep, _): &(HashSet<StatementId>, u64)| keep.contains(id);
+        self.forgotten.get(&signer).is_none_or(keeps)
+            && (open || self.left.get(&signer).is_some_and(keeps))
     }
 
     fn forget(&mut self, forget: &ForgetStatement) {
@@ -496,48 +449,37 @@ impl<'a> MembershipEvaluator<'a> {
     }
 
     fn statuses(&self) -> BTreeMap<NodeId, MemberStatus> {
-        let mut newest: BTreeMap<NodeId, (&StatementId, &MemberCertificate, bool)> =
-            BTreeMap::new();
-        let mut since: HashMap<NodeId, u64> = HashMap::new();
+        // For each node: its best certificate, and the time of its first one.
+        let mut best = BTreeMap::new();
         for (id, c) in self.log.certificates() {
             // A forgotten node stays listed even if its certificate has become void.
             if !self.valid.contains(id) && !self.forgotten.contains_key(&c.subject) {
                 continue;
             }
-            let first = since.entry(c.subject).or_insert(c.time_ms);
-            *first = c.time_ms.min(*first);
-            let open = self.valid.contains(id) && !self.ended.contains(id);
-            let rank = |id: &StatementId, c: &MemberCertificate, open: bool| {
-                (open, !self.log.is_read_only_certificate(id), c.time_ms, *id)
-            };
-            let better = newest
-                .get(&c.subject)
-                .is_none_or(|(old, o, was)| rank(id, c, open) > rank(old, o, *was));
-            if better {
-                newest.insert(c.subject, (id, c, open));
-            }
+            let is_open = self.valid.contains(id) && !self.ended.contains(id);
+            let may_write = !self.log.is_read_only_certificate(id);
+            let rank = (is_open, may_write, c.time_ms, *id, &c.name);
+            let (top, first_ms) = best.entry(c.subject).or_insert((rank, c.time_ms));
+            (*top, *first_ms) = (rank.max(*top), c.time_ms.min(*first_ms));
         }
-        newest
-            .into_iter()
-            .map(|(node, (id, c, open))| {
-                let since_ms = since.get(&node).copied().unwrap_or(c.time_ms);
-                let name = c.name.clone();
-                let status = if let Some((_, since_ms)) = self.forgotten.get(&node) {
-                    let since_ms = *since_ms;
-                    MemberStatus::Forgotten { name, since_ms }
-                } else if open {
-                    MemberStatus::Member {
-                        certificate: *id,
-                        name,
-                        since_ms,
-                    }
-                } else {
-                    let since_ms = self.left.get(&node).map_or(c.time_ms, |(_, t)| *t);
-                    MemberStatus::Left { name, since_ms }
-                };
-                (node, status)
-            })
-            .collect()
+        let mut statuses = BTreeMap::new();
+        for (node, ((is_open, _, time_ms, certificate, name), since_ms)) in best {
+            let name = name.clone();
+            let status = if let Some(&(_, since_ms)) = self.forgotten.get(&node) {
+                MemberStatus::Forgotten { name, since_ms }
+            } else if is_open {
+                MemberStatus::Member {
+                    certificate,
+                    name,
+                    since_ms,
+                }
+            } else {
+                let since_ms = self.left.get(&node).map_or(time_ms, |(_, t)| *t);
+                MemberStatus::Left { name, since_ms }
+            };
+            statuses.insert(node, status);
+        }
+        statuses
     }
 }
 

@@ -4,6 +4,7 @@
 //! client limits the response by twice the timeout of a dial and [`INFO_BYTES_MAX`]. The response is
 //! untrusted and only selects the node to dial.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::error::PeersError;
-use super::ticket::ADDRS_MAX;
+use super::ticket::{ADDRS_MAX, distinct_addrs};
 use crate::base::id::NodeId;
 
 /// Maximum response size, including headers.
@@ -58,24 +59,17 @@ pub async fn fetch_node_info(
     };
     // The connection and the request take a round trip each.
     let limit = 2 * dial_timeout;
-    timeout(limit, fetch(host))
-        .await
-        .map_err(|_| unreachable(format!("no answer in {} s", limit.as_secs())))?
-        .map_err(unreachable)
+    let fetched = timeout(limit, fetch(host)).await;
+    let fetched =
+        fetched.map_err(|_| unreachable(format!("no answer in {} s", limit.as_secs())))?;
+    fetched.map_err(|error| unreachable(error.to_string()))
 }
 
-async fn fetch(host: &str) -> Result<DiscoveredNode, String> {
-    let addrs: Vec<_> = lookup_host(host)
-        .await
-        .map_err(|e| e.to_string())?
-        .take(HOST_ADDRS_MAX)
-        .collect();
-    let mut last = "the name has no address".to_owned();
+async fn fetch(host: &str) -> io::Result<DiscoveredNode> {
+    let addrs = lookup_host(host).await?.take(HOST_ADDRS_MAX);
+    let mut last = io::Error::other("the name has no address");
     // All at once: an address that drops packets must not use up the time of the others.
-    let mut answers: FuturesUnordered<_> = addrs
-        .into_iter()
-        .map(|addr| async move { to_discovered_node(addr, &request_info(host, addr).await?) })
-        .collect();
+    let mut answers: FuturesUnordered<_> = addrs.map(|addr| discover(host, addr)).collect();
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(found) => return Ok(found),
@@ -85,65 +79,53 @@ async fn fetch(host: &str) -> Result<DiscoveredNode, String> {
     Err(last)
 }
 
-async fn request_info(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
-    let mut stream = TcpStream::connect(addr).await.map_err(|e| e.to_string())?;
+async fn discover(host: &str, addr: SocketAddr) -> io::Result<DiscoveredNode> {
+    let mut stream = TcpStream::connect(addr).await?;
     let request = format!(
         "GET /v1/node HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nConnection: close\r\n\r\n"
     );
-    stream
-        .write_all(request.as_bytes())
-        .await
-        .map_err(|e| e.to_string())?;
-    let mut bytes = Vec::new();
-    let mut limited = stream.take(INFO_BYTES_MAX);
-    loop {
+    stream.write_all(request.as_bytes()).await?;
+    let (mut bytes, mut limited) = (Vec::new(), stream.take(INFO_BYTES_MAX));
+    let info: NodeInfo = loop {
         if let Some(body) = parse_body(&bytes)? {
-            return serde_json::from_slice(body)
-                .map_err(|_| "it does not answer as a cellfs node".to_owned());
+            break serde_json::from_slice(body).map_err(|_| not_a_node())?;
         }
-        let read = limited.read_buf(&mut bytes).await;
-        if read.map_err(|e| e.to_string())? == 0 {
-            return Err("it does not answer as a cellfs node".to_owned());
+        if limited.read_buf(&mut bytes).await? == 0 {
+            return Err(not_a_node());
         }
-    }
+    };
+    let malformed = |_| io::Error::other("its node id is malformed");
+    Ok(DiscoveredNode {
+        node: info.node.parse().map_err(malformed)?,
+        addrs: distinct_addrs([addr].iter().chain(&info.addresses), ADDRS_MAX),
+        protocol: info.protocol,
+    })
+}
+
+fn not_a_node() -> io::Error {
+    io::Error::other("it does not answer as a cellfs node")
 }
 
 /// Returns the body of a response with a `Content-Length`, or `None` if the response is incomplete.
 ///
 /// Implements only the subset of HTTP/1.1 needed here.
-fn parse_body(bytes: &[u8]) -> Result<Option<&[u8]>, String> {
+fn parse_body(bytes: &[u8]) -> io::Result<Option<&[u8]>> {
     let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
         return Ok(None);
     };
-    let odd = || "it does not answer as a cellfs node".to_owned();
     let (head, rest) = bytes.split_at(end + 4);
-    let head = std::str::from_utf8(head).map_err(|_| odd())?;
+    let head = std::str::from_utf8(head).map_err(|_| not_a_node())?;
     let (status, headers) = head.split_once("\r\n").unwrap_or((head, ""));
     if !(status.starts_with("HTTP/1.1 200") || status.starts_with("HTTP/1.0 200")) {
-        return Err(odd());
+        return Err(not_a_node());
     }
     let length = headers
         .split("\r\n")
         .filter_map(|line| line.split_once(':'))
         .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
         .and_then(|(_, value)| value.trim().parse::<usize>().ok())
-        .ok_or_else(odd)?;
+        .ok_or_else(not_a_node)?;
     Ok(rest.get(..length))
-}
-
-fn to_discovered_node(answered: SocketAddr, info: &NodeInfo) -> Result<DiscoveredNode, String> {
-    let node = info.node.parse().map_err(|_| "its node id is malformed")?;
-    let mut addrs = vec![answered];
-    for addr in &info.addresses {
-        if addrs.len() < ADDRS_MAX && !addrs.contains(addr) {
-            addrs.push(*addr);
-        }
-    }
-    Ok(DiscoveredNode {
-        node,
-        addrs,
-        protocol: info.protocol,
-    })
 }
 
 #[cfg(test)]

@@ -39,28 +39,22 @@ pub(crate) fn code(joiner: NodeId, member: NodeId, tag: &[u8; 32]) -> String {
     for _ in 0..STRETCH_ROUNDS {
         hash = *blake3::hash(&hash).as_bytes();
     }
-    let letters: Vec<char> = BASE32_NOPAD.encode(&hash).to_lowercase().chars().collect();
-    let groups: Vec<String> = letters
-        .chunks(5)
-        .take(CODE_LETTERS / 5)
-        .map(|g| g.iter().collect())
-        .collect();
-    groups.join("-")
+    group_letters(&BASE32_NOPAD.encode(&hash).to_lowercase()[..CODE_LETTERS])
+}
+
+/// Writes the ASCII letters of a code in groups of five.
+fn group_letters(letters: &str) -> String {
+    let groups = letters.as_bytes().chunks(5).map(String::from_utf8_lossy);
+    groups.collect::<Vec<_>>().join("-")
 }
 
 /// Normalizes user input to the format of [`code`]. Returns `None` for an invalid code.
 pub(crate) fn normalize_code(text: &str) -> Option<String> {
-    let letters: Vec<char> = text
+    let letters = text
         .to_lowercase()
-        .chars()
-        .filter(|c| !c.is_whitespace() && *c != '-')
-        .collect();
-    let good = letters.iter().all(|c| matches!(c, 'a'..='z' | '2'..='7'));
-    if letters.len() != CODE_LETTERS || !good {
-        return None;
-    }
-    let groups: Vec<String> = letters.chunks(5).map(|g| g.iter().collect()).collect();
-    Some(groups.join("-"))
+        .replace(|c: char| c.is_whitespace() || c == '-', "");
+    let is_base32 = letters.chars().all(|c| matches!(c, 'a'..='z' | '2'..='7'));
+    (is_base32 && letters.len() == CODE_LETTERS).then(|| group_letters(&letters))
 }
 
 /// A joiner waiting at the local node.
@@ -125,14 +119,8 @@ impl PendingJoiners {
 
     /// Removes and returns the expired joiners.
     pub(crate) fn expire(&mut self) -> Vec<NodeId> {
-        let old: Vec<NodeId> = self
-            .0
-            .iter()
-            .filter(|(_, w)| w.since.elapsed() >= PENDING_TIME)
-            .map(|(n, _)| *n)
-            .collect();
-        self.0.retain(|n, _| !old.contains(n));
-        old
+        let is_expired = |_: &NodeId, it: &mut PendingJoiner| it.since.elapsed() >= PENDING_TIME;
+        self.0.extract_if(.., is_expired).map(|it| it.0).collect()
     }
 
     /// Lists the pending joiners.

@@ -16,11 +16,10 @@ use super::grant::{
 };
 use super::invites::InviteLedger;
 use super::key;
-use super::membership_log::{MemberStatus, MembershipLog};
+use super::membership_log::MemberStatus;
 use super::silence::limit_silence;
-use super::statement::CHAIN_MAX;
 use super::streams::{RecvStream, SendStream};
-use super::ticket::{NodeAddr, TokenName};
+use super::ticket::TokenName;
 use super::transport::QuicConnection;
 use super::verifier::TicketTerms;
 use super::wire::{read_frame, write_frame};
@@ -74,9 +73,7 @@ pub(crate) async fn redeem(
     } else {
         admit_joiner(core, &mut invites, &terms, joiner, &request).await
     };
-    if outcome.is_ok() {
-        core.record_addrs(joiner, None, &request.addrs);
-    }
+    let outcome = outcome.inspect(|_| core.record_addrs(joiner, None, &request.addrs));
     JoinResponse::proved(outcome, &token.proof_key(), &exporter, joiner)
 }
 
@@ -93,9 +90,7 @@ pub(crate) async fn redeem_signed(
     };
     let joiner = conn.node();
     let challenge = session_challenge(&exporter, joiner, core.me);
-    let is_proved = |terms: &TicketTerms| {
-        <&[u8; 64]>::try_from(signature).is_ok_and(|s| key::verify(terms.public_key, &challenge, s))
-    };
+    let is_proved = |terms: &TicketTerms| key::verify(terms.public_key, &challenge, signature);
     let terms = lock(&core.verifiers).terms(name);
     let terms = terms.filter(|_| !core.with_log(|r| r.is_read_only(core.me)));
     let Some(terms) = terms.filter(|terms| core.may_write(terms.issuer) && is_proved(terms)) else {
@@ -107,9 +102,7 @@ pub(crate) async fn redeem_signed(
     }
     let mut invites = core.invites.lock().await;
     let outcome = admit_joiner(core, &mut invites, &terms, joiner, request).await;
-    if outcome.is_ok() {
-        core.record_addrs(joiner, None, &request.addrs);
-    }
+    let outcome = outcome.inspect(|_| core.record_addrs(joiner, None, &request.addrs));
     JoinResponse::proved(outcome, &terms.answer_key, &exporter, joiner)
 }
 
@@ -125,8 +118,7 @@ async fn admit_joiner(
         // An older joiner shows this refusal as advice to upgrade. The ticket stays unused.
         return Err(PeerRefusal::Malformed);
     }
-    let (status, depth) = core.with_log(|r| (r.status(joiner).cloned(), r.depth(core.me)));
-    match status {
+    match core.with_log(|log| log.status(joiner).cloned()) {
         Some(MemberStatus::Forgotten { .. }) => return Err(PeerRefusal::Forgotten),
         Some(MemberStatus::Member { .. }) => return Ok(grant(core)),
         Some(MemberStatus::Left { .. }) | None => {}
@@ -134,9 +126,7 @@ async fn admit_joiner(
     if !core.may_write(core.me) {
         return Err(PeerRefusal::VoidCertificate);
     }
-    if depth.is_none_or(|d| d >= CHAIN_MAX) {
-        return Err(PeerRefusal::ChainTooLong);
-    }
+    core.check_chain_length()?;
     let now_s = clock::now_ms() / 1000;
     let users = core.with_log(|r| r.ticket_users(terms.serial()));
     if now_s >= terms.expires_s {
@@ -160,34 +150,17 @@ async fn admit_joiner(
         terms.serial(),
         is_read_only,
     );
-    core.add_statements(vec![statement], None);
-    core.save().await.map_err(failed)?;
+    core.record(statement).await.map_err(failed)?;
     Ok(grant(core))
 }
 
 /// Collects the membership log and the addresses for a new member.
 pub(crate) fn grant(core: &PeerContext) -> JoinGrant {
-    let (log, members) = core.with_log(|r: &MembershipLog| {
-        let log = r.statements().map(|(_, s)| s.clone()).collect();
-        let members: Vec<NodeId> = r.statuses().keys().copied().collect();
-        (log, members)
+    let (log, mut others): (_, Vec<_>) = core.with_log(|log| {
+        let statements = log.statements().map(|(_, it)| it.clone()).collect();
+        (statements, log.statuses().keys().copied().collect())
     });
-    let mut nodes = vec![NodeAddr {
-        node: core.me,
-        addrs: core.own_addrs(),
-    }];
-    let linked = |n: &NodeId| core.link(*n).is_none();
-    let mut others: Vec<NodeId> = members.into_iter().filter(|n| *n != core.me).collect();
-    others.sort_by_key(linked);
-    for node in others {
-        let addrs = core.addrs_of(node);
-        if !addrs.is_empty() && nodes.len() < GRANT_NODES_MAX {
-            nodes.push(NodeAddr { node, addrs });
-        }
-    }
-    JoinGrant {
-        cell: core.cell,
-        log,
-        nodes,
-    }
+    others.sort_by_key(|node| core.link(*node).is_none());
+    let (cell, nodes) = (core.cell, core.contacts(others, GRANT_NODES_MAX));
+    JoinGrant { cell, log, nodes }
 }

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::key::{self, NodeKey};
+use super::key::{NodeKey, SignedBytes};
 use super::wire;
 use crate::base::id::NodeId;
 
@@ -116,65 +116,42 @@ impl StatementBody {
 }
 
 /// Returns whether a node name is valid: 1 to 64 bytes without control characters.
-pub(crate) fn is_valid_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NODE_NAME_BYTES_MAX && !name.chars().any(char::is_control)
 }
 
 /// The wire and storage form of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SignedStatement {
-    body: Vec<u8>,
-    signature: ([u8; 32], [u8; 32]),
-}
+pub(crate) struct SignedStatement(SignedBytes);
 
 impl SignedStatement {
     /// Signs a body. The key must be the body's signer.
     pub(crate) fn sign(key: &NodeKey, body: &StatementBody) -> Self {
-        let body = wire::encode(body);
-        let signature = key.sign(&to_sign(&body));
-        let (mut low, mut high) = ([0; 32], [0; 32]);
-        for (to, from) in low.iter_mut().chain(high.iter_mut()).zip(signature) {
-            *to = from;
-        }
-        Self {
-            body,
-            signature: (low, high),
-        }
+        Self(SignedBytes::sign(key, DOMAIN, wire::encode(body)))
     }
 
     /// Returns the statement's id.
     pub(crate) fn id(&self) -> StatementId {
-        *blake3::hash(&self.body).as_bytes()
+        *blake3::hash(&self.0.body).as_bytes()
     }
 
     /// Returns the parsed body, if well formed and within the limits.
     pub(crate) fn body(&self) -> Option<StatementBody> {
-        if self.body.len() > STATEMENT_BYTES_MAX {
+        if self.0.body.len() > STATEMENT_BYTES_MAX {
             return None;
         }
-        let body: StatementBody = wire::decode(&self.body).ok()?;
+        let body: StatementBody = wire::decode(&self.0.body).ok()?;
         body.is_bounded().then_some(body)
     }
 
     /// Returns the parsed body, if the signature is valid.
     pub(crate) fn verified(&self) -> Option<StatementBody> {
-        let body = self.body()?;
-        let mut signature = [0; 64];
-        for (to, from) in signature
-            .iter_mut()
-            .zip(self.signature.0.iter().chain(self.signature.1.iter()))
-        {
-            *to = *from;
-        }
-        key::verify(body.signer(), &to_sign(&self.body), &signature).then_some(body)
+        self.body()
+            .filter(|body| self.0.is_signed_by(body.signer(), DOMAIN))
     }
 
     /// Returns the approximate encoded size.
     pub(crate) fn len(&self) -> usize {
-        self.body.len() + 70
+        self.0.body.len() + 70
     }
-}
-
-fn to_sign(body: &[u8]) -> Vec<u8> {
-    [DOMAIN, body].concat()
 }

@@ -21,6 +21,13 @@ fn poll_turn(throttle: &mut Option<StreamThrottle>, context: &mut Context<'_>) -
     (throttle.as_mut()).map_or(Poll::Ready(usize::MAX), |it| it.poll_turn(context))
 }
 
+/// Returns the two halves of a request on a bulk connection.
+pub(super) fn of_bulk_exchange(exchange: Arc<BulkExchange>) -> (SendStream, RecvStream) {
+    let send = SendStream::new(SendStreamKind::Bulk(exchange.clone()), Duration::ZERO);
+    let recv = RecvStream::new(RecvStreamKind::Bulk(exchange), Duration::ZERO);
+    (send, recv)
+}
+
 /// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
 /// stream, so the reader never mistakes truncated data for complete data.
 #[derive(Debug)]
@@ -32,27 +39,17 @@ pub struct SendStream {
 }
 
 #[derive(Debug)]
-enum SendStreamKind {
+pub(super) enum SendStreamKind {
     Quic(iroh::endpoint::SendStream),
     Bulk(Arc<BulkExchange>),
 }
 
 impl SendStream {
-    pub(super) fn new(inner: iroh::endpoint::SendStream, round_trip: Duration) -> Self {
+    pub(super) fn new(inner: SendStreamKind, round_trip: Duration) -> Self {
         Self {
-            inner: SendStreamKind::Quic(inner),
+            inner,
             finished: false,
             round_trip,
-            throttle: None,
-        }
-    }
-
-    /// Creates the writing half of a bulk exchange.
-    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
-        Self {
-            inner: SendStreamKind::Bulk(exchange),
-            finished: false,
-            round_trip: Duration::ZERO,
             throttle: None,
         }
     }
@@ -74,9 +71,7 @@ impl SendStream {
     pub fn finish(&mut self) {
         self.finished = true;
         match &mut self.inner {
-            SendStreamKind::Quic(inner) => {
-                let _ = inner.finish();
-            }
+            SendStreamKind::Quic(inner) => _ = inner.finish(),
             SendStreamKind::Bulk(exchange) => exchange.finish(),
         }
     }
@@ -102,7 +97,7 @@ impl AsyncWrite for SendStream {
         let buf = &buf[..buf.len().min(ready!(poll_turn(&mut self.throttle, cx)))];
         let polled = match &mut self.inner {
             SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
-            SendStreamKind::Bulk(exchange) => exchange.poll_write(cx, buf),
+            SendStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_write(cx, buf)),
         };
         if let (Some(throttle), Poll::Ready(Ok(len))) = (&mut self.throttle, &polled) {
             throttle.count(*len);
@@ -122,7 +117,7 @@ impl AsyncWrite for SendStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.inner {
             SendStreamKind::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
-            SendStreamKind::Bulk(exchange) => exchange.poll_flush(cx),
+            SendStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_flush(cx)),
         }
     }
 
@@ -144,9 +139,7 @@ impl Drop for SendStream {
             return;
         }
         match &mut self.inner {
-            SendStreamKind::Quic(inner) => {
-                let _ = inner.reset(CloseReason::Done.code());
-            }
+            SendStreamKind::Quic(inner) => _ = inner.reset(CloseReason::Done.code()),
             SendStreamKind::Bulk(exchange) => exchange.hang_up(),
         }
     }
@@ -161,25 +154,16 @@ pub struct RecvStream {
 }
 
 #[derive(Debug)]
-enum RecvStreamKind {
+pub(super) enum RecvStreamKind {
     Quic(iroh::endpoint::RecvStream),
     Bulk(Arc<BulkExchange>),
 }
 
 impl RecvStream {
-    pub(super) fn new(inner: iroh::endpoint::RecvStream, round_trip: Duration) -> Self {
+    pub(super) fn new(inner: RecvStreamKind, round_trip: Duration) -> Self {
         Self {
-            inner: RecvStreamKind::Quic(inner),
+            inner,
             round_trip,
-            throttle: None,
-        }
-    }
-
-    /// Creates the reading half of a bulk exchange.
-    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
-        Self {
-            inner: RecvStreamKind::Bulk(exchange),
-            round_trip: Duration::ZERO,
             throttle: None,
         }
     }
@@ -202,13 +186,11 @@ impl AsyncRead for RecvStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, piece) = (
-            buf.filled().len(),
-            ready!(poll_turn(&mut self.throttle, cx)),
-        );
+        let before = buf.filled().len();
+        let piece = ready!(poll_turn(&mut self.throttle, cx));
         let mut read = |buf: &mut ReadBuf<'_>| match &mut self.inner {
             RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
-            RecvStreamKind::Bulk(exchange) => exchange.poll_read(cx, buf),
+            RecvStreamKind::Bulk(exchange) => exchange.with(|it| it.poll_read(cx, buf)),
         };
         let polled = if piece < buf.remaining() {
             let mut part = ReadBuf::new(buf.initialize_unfilled_to(piece));

@@ -6,6 +6,7 @@ mod admission;
 mod bulk_connections;
 mod flow;
 mod garbage;
+mod hooks;
 mod large_cell;
 mod measure;
 mod state;
@@ -102,7 +103,7 @@ impl PeerTestNode {
     }
 
     async fn ticket(&self, uses: u32) -> InviteTicket {
-        self.peers.invite(uses, HOUR, &[]).await.unwrap()
+        self.peers.invite(uses, HOUR).await.unwrap()
     }
 
     /// Restarts the node on a new port.

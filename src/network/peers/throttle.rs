@@ -158,10 +158,8 @@ impl StreamThrottle {
         if let Some((rate, _)) = self.link.limit(self.direction) {
             // The headers of packets add about a sixteenth.
             let micros = (bytes as u64 + bytes as u64 / 16).saturating_mul(1_000_000) / rate;
-            let (now, free_at) = (
-                Instant::now(),
-                &mut lock(&self.link.node.0).1[self.direction as usize],
-            );
+            let now = Instant::now();
+            let free_at = &mut lock(&self.link.node.0).1[self.direction as usize];
             *free_at = now.checked_sub(CATCH_UP_TIME).unwrap_or(now).max(*free_at)
                 + Duration::from_micros(micros);
         }

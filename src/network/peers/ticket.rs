@@ -7,6 +7,7 @@
 //! The token of a read-only ticket holds that prefix with all bits inverted. Older releases find no
 //! issuer for such a token, so they cannot redeem it for a certificate with full rights.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -58,10 +59,8 @@ impl InviteToken {
 
     /// Turns a new token into the token of a read-only ticket.
     pub(crate) fn into_read_only(self) -> Self {
-        Self {
-            issuer: self.issuer.map(|byte| !byte),
-            ..self
-        }
+        let issuer = self.issuer.map(|byte| !byte);
+        Self { issuer, ..self }
     }
 
     /// Returns the token's public name, safe to send to an unauthenticated node.
@@ -75,10 +74,8 @@ impl InviteToken {
 
     /// The key that proves the token to a member other than the issuer.
     pub(crate) fn signing_key(&self) -> NodeKey {
-        NodeKey::from_seed(blake3::derive_key(
-            "cellfs 2026 token signature",
-            &self.secret,
-        ))
+        let seed = blake3::derive_key("cellfs 2026 token signature", &self.secret);
+        NodeKey::from_seed(seed)
     }
 
     /// The key with which such a member authenticates its answer. The key admits nobody.
@@ -107,16 +104,13 @@ impl FromStr for InviteToken {
         if s.starts_with(PREFIX) {
             return Ok(s.parse::<InviteTicket>()?.token);
         }
-        let bytes = BASE32_NOPAD
-            .decode(s.to_uppercase().as_bytes())
-            .map_err(|_| PeersError::BadToken)?;
-        let (issuer, secret) = bytes
-            .split_first_chunk::<ISSUER_HINT_BYTES>()
-            .ok_or(PeersError::BadToken)?;
-        Ok(Self {
-            issuer: *issuer,
-            secret: <[u8; 16]>::try_from(secret).map_err(|_| PeersError::BadToken)?,
-        })
+        let decode = || {
+            let bytes = BASE32_NOPAD.decode(s.to_uppercase().as_bytes()).ok()?;
+            let (&issuer, secret) = bytes.split_first_chunk()?;
+            let secret = secret.try_into().ok()?;
+            Some(Self { issuer, secret })
+        };
+        decode().ok_or(PeersError::BadToken)
     }
 }
 
@@ -140,11 +134,7 @@ impl TokenName {
 }
 
 fn hint(node: NodeId) -> [u8; ISSUER_HINT_BYTES] {
-    let mut hint = [0; ISSUER_HINT_BYTES];
-    for (to, from) in hint.iter_mut().zip(node.0) {
-        *to = from;
-    }
-    hint
+    node.0.first_chunk().copied().unwrap_or_default()
 }
 
 /// A node id with network addresses.
@@ -162,6 +152,19 @@ impl NodeAddr {
         self.addrs.truncate(ADDRS_MAX);
         self
     }
+}
+
+/// Returns the first `most` addresses that differ.
+pub(super) fn distinct_addrs<'a>(
+    addrs: impl Iterator<Item = &'a SocketAddr>,
+    most: usize,
+) -> Vec<SocketAddr> {
+    let mut seen = HashSet::new();
+    addrs
+        .copied()
+        .filter(|it| seen.insert(*it))
+        .take(most)
+        .collect()
 }
 
 /// An invitation.

@@ -26,7 +26,7 @@ use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAd
 use super::congestion::TolerantCubicFactory;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
-use super::streams::{RecvStream, SendStream};
+use super::streams::{RecvStream, RecvStreamKind, SendStream, SendStreamKind};
 use super::ticket::ADDRS_MAX;
 use super::tunnel::{self, TunnelHub};
 use super::wire;
@@ -206,12 +206,9 @@ impl QuicTransport {
 
     /// Returns the bound address.
     pub(crate) fn local_addr(&self) -> SocketAddr {
-        let bound = self.endpoint.bound_sockets();
-        bound
-            .iter()
-            .find(|a| a.is_ipv4() == self.listen.is_ipv4())
-            .copied()
-            .unwrap_or(self.listen)
+        let mut bound = self.endpoint.bound_sockets().into_iter();
+        let same_family = bound.find(|it| it.is_ipv4() == self.listen.is_ipv4());
+        same_family.unwrap_or(self.listen)
     }
 
     /// Returns the local addresses to advertise.
@@ -236,14 +233,13 @@ impl QuicTransport {
         limit: Duration,
     ) -> Result<QuicConnection, DialError> {
         let first = self.dial_once(node, addrs, alpn, limit).await?;
-        let distant = (first.udp_addr().zip(first.rtt())).filter(|_| alpn == ALPN_PEER);
-        let second = distant.and_then(|(addr, rtt)| {
-            Some((addr, probe_pace::choose_initial_round_trip(addr.ip(), rtt)?))
-        });
-        Ok(match second {
-            Some((addr, initial_rtt)) => self.redial(first, addr, initial_rtt).await,
-            None => first,
-        })
+        if alpn == ALPN_PEER
+            && let Some((TransportAddr::Ip(addr), rtt)) = first.current_path()
+            && let Some(initial_rtt) = probe_pace::choose_initial_round_trip(addr.ip(), rtt)
+        {
+            return Ok(self.redial(first, addr, initial_rtt).await);
+        }
+        Ok(first)
     }
 
     /// Replaces a new connection with one that has another initial round trip, or else keeps it.
@@ -254,25 +250,18 @@ impl QuicTransport {
         initial_rtt: Duration,
     ) -> QuicConnection {
         self.may_close_slowly.store(true, Ordering::Relaxed);
+        let config = quic_config(DIALLER_KEEP_ALIVE, timeouts::CONNECTION, initial_rtt);
         let options = ConnectOptions::new()
-            .with_transport_config(quic_config(
-                DIALLER_KEEP_ALIVE,
-                timeouts::CONNECTION,
-                initial_rtt,
-            ))
+            .with_transport_config(config)
             .with_additional_alpns(vec![probe_pace::encode_alpn(initial_rtt)]);
         // A third is about four measured round trips. The acceptor waits longer for the first hello.
         let (addrs, limit) = (vec![TransportAddr::Ip(addr)], initial_rtt / 3);
-        match self
-            .handshake(first.node(), addrs, (ALPN_PEER, options), limit)
-            .await
-        {
-            Ok(second) => {
-                first.close(CloseReason::Duplicate);
-                second
-            }
-            Err(_) => first,
-        }
+        let second = self.handshake(first.node(), addrs, (ALPN_PEER, options), limit);
+        let Ok(second) = second.await else {
+            return first;
+        };
+        first.close(CloseReason::Duplicate);
+        second
     }
 
     async fn dial_once(
@@ -282,6 +271,12 @@ impl QuicTransport {
         alpn: &[u8],
         limit: Duration,
     ) -> Result<QuicConnection, DialError> {
+        let connect = |addrs| {
+            let idle_max = limit.max(timeouts::CONNECTION);
+            let config = quic_config(DIALLER_KEEP_ALIVE, idle_max, FIRST_RTT);
+            let options = ConnectOptions::new().with_transport_config(config);
+            self.handshake(node, addrs, (alpn, options), limit)
+        };
         let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
         let own_port = self.local_addr().port();
         let tunnel = async {
@@ -295,33 +290,16 @@ impl QuicTransport {
             }
         };
         let tunnel = tokio::select! {
-            connected = self.connect(node, udp(), alpn, limit) => return connected,
+            connected = connect(udp()) => return connected,
             Some(tunnel) = tunnel => tunnel,
         };
         // The peer may have started only just now.
-        let again = tokio::time::timeout(UDP_HEAD_START, self.connect(node, udp(), alpn, limit));
+        let again = tokio::time::timeout(UDP_HEAD_START, connect(udp()));
         if let Ok(connected) = again.await {
             return connected;
         }
         tracing::info!(peer = ?node, "the node does not answer by UDP, so the connection uses TCP");
-        self.connect(node, vec![TransportAddr::Custom(tunnel)], alpn, limit)
-            .await
-    }
-
-    async fn connect(
-        &self,
-        node: NodeId,
-        addrs: Vec<TransportAddr>,
-        alpn: &[u8],
-        limit: Duration,
-    ) -> Result<QuicConnection, DialError> {
-        let config = quic_config(
-            DIALLER_KEEP_ALIVE,
-            limit.max(timeouts::CONNECTION),
-            FIRST_RTT,
-        );
-        let options = ConnectOptions::new().with_transport_config(config);
-        self.handshake(node, addrs, (alpn, options), limit).await
+        connect(vec![TransportAddr::Custom(tunnel)]).await
     }
 
     async fn handshake(
@@ -335,25 +313,17 @@ impl QuicTransport {
         let to = EndpointAddr::new(id).with_addrs(addrs);
         let connect = async {
             let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
-            Ok(connecting
-                .map_err(|e| DialError::Failed(format!("{e:#}")))?
-                .await?)
+            let connecting = connecting.map_err(|e| DialError::Failed(format!("{e:#}")))?;
+            Ok(QuicConnection(connecting.await?))
         };
-        match tokio::time::timeout(limit, connect).await {
-            Ok(connected) => connected.map(QuicConnection),
-            Err(_) => Err(DialError::Failed(format!(
-                "no answer in {} s",
-                limit.as_secs()
-            ))),
-        }
+        let late = |_| DialError::Failed(format!("no answer in {} s", limit.as_secs()));
+        tokio::time::timeout(limit, connect).await.map_err(late)?
     }
 
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
     pub(crate) async fn accept(&self) -> Option<IncomingConnection> {
-        Some(IncomingConnection(
-            self.endpoint.accept().await?,
-            self.clone(),
-        ))
+        let incoming = self.endpoint.accept().await?;
+        Some(IncomingConnection(incoming, self.clone()))
     }
 
     /// Closes the port after sending pending data.
@@ -378,9 +348,9 @@ impl IncomingConnection {
         self.0.refuse();
     }
 
-    /// Requires address validation. Returns `None` after sending a QUIC retry.
-    pub(crate) fn validated(self) -> Option<Self> {
-        if self.0.remote_addr_validated() {
+    /// Validates the address if `is_required`. Returns `None` after sending a QUIC retry.
+    pub(crate) fn validated_if(self, is_required: bool) -> Option<Self> {
+        if !is_required || self.0.remote_addr_validated() {
             return Some(self);
         }
         match self.0.retry() {
@@ -409,19 +379,16 @@ impl IncomingConnection {
             None => self.0.accept(),
             Some(initial_rtt) => {
                 self.1.may_close_slowly.store(true, Ordering::Relaxed);
-                let config = (self
-                    .1
-                    .endpoint
-                    .create_server_config_builder(vec![ALPN_PEER.to_vec()]))
-                .set_transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION, initial_rtt));
+                let quic = quic_config(KEEP_ALIVE, timeouts::CONNECTION, initial_rtt);
+                let (endpoint, alpns) = (&self.1.endpoint, vec![ALPN_PEER.to_vec()]);
+                let config = endpoint
+                    .create_server_config_builder(alpns)
+                    .set_transport_config(quic);
                 self.0.accept_with(Arc::new(config.build()))
             }
         };
-        accepting
-            .map_err(|e| e.to_string())?
-            .await
-            .map(QuicConnection)
-            .map_err(|e| format!("{e:#}"))
+        let accepted = accepting.map_err(|e| e.to_string())?.await;
+        accepted.map(QuicConnection).map_err(|e| format!("{e:#}"))
     }
 }
 
@@ -448,10 +415,8 @@ impl QuicConnection {
     /// Returns the address and the round-trip time of the path in use.
     fn current_path(&self) -> Option<(TransportAddr, Duration)> {
         let paths = self.0.paths();
-        let path = paths
-            .iter()
-            .find(|p| p.is_selected())
-            .or_else(|| paths.iter().next())?;
+        let selected = paths.iter().find(|it| it.is_selected());
+        let path = selected.or_else(|| paths.iter().next())?;
         Some((path.remote_addr().clone(), path.rtt()))
     }
 
@@ -460,14 +425,6 @@ impl QuicConnection {
         match self.current_path()?.0 {
             TransportAddr::Ip(addr) => Some(addr),
             TransportAddr::Custom(addr) => tunnel::socket_addr_of(&addr),
-            _ => None,
-        }
-    }
-
-    /// Returns the peer's address, unless the connection is in a tunnel.
-    fn udp_addr(&self) -> Option<SocketAddr> {
-        match self.current_path()?.0 {
-            TransportAddr::Ip(addr) => Some(addr),
             _ => None,
         }
     }
@@ -504,12 +461,10 @@ impl QuicConnection {
 
     /// Raises the stream and buffer limits once the peer has proved membership.
     pub(crate) fn trust(&self) {
-        self.0
-            .set_receive_window(VarInt::from_u32(MEMBER_WINDOW_BYTES));
-        self.0
-            .set_max_concurrent_bi_streams(VarInt::from_u32(MEMBER_STREAMS_MAX));
-        self.0
-            .set_max_concurrent_uni_streams(VarInt::from_u32(MEMBER_STREAMS_MAX));
+        self.0.set_receive_window(MEMBER_WINDOW_BYTES.into());
+        let streams = VarInt::from_u32(MEMBER_STREAMS_MAX);
+        self.0.set_max_concurrent_bi_streams(streams);
+        self.0.set_max_concurrent_uni_streams(streams);
     }
 
     /// Derives a 32-byte secret from the TLS session.
@@ -523,27 +478,29 @@ impl QuicConnection {
 
     /// Opens a bidirectional stream.
     pub(crate) async fn open_bi(&self) -> io::Result<(SendStream, RecvStream)> {
-        let (s, r) = self.0.open_bi().await?;
-        let rtt = self.rtt().unwrap_or_default();
-        Ok((SendStream::new(s, rtt), RecvStream::new(r, rtt)))
+        Ok(self.wrap(self.0.open_bi().await?))
     }
 
     /// Accepts the next bidirectional stream.
     pub(crate) async fn accept_bi(&self) -> io::Result<(SendStream, RecvStream)> {
-        let (s, r) = self.0.accept_bi().await?;
+        Ok(self.wrap(self.0.accept_bi().await?))
+    }
+
+    fn wrap(&self, (send, recv): (noq::SendStream, noq::RecvStream)) -> (SendStream, RecvStream) {
+        let (send, recv) = (SendStreamKind::Quic(send), RecvStreamKind::Quic(recv));
         let rtt = self.rtt().unwrap_or_default();
-        Ok((SendStream::new(s, rtt), RecvStream::new(r, rtt)))
+        (SendStream::new(send, rtt), RecvStream::new(recv, rtt))
     }
 
     /// Opens a unidirectional stream.
     pub(crate) async fn open_uni(&self) -> io::Result<SendStream> {
-        let stream = self.0.open_uni().await?;
+        let stream = SendStreamKind::Quic(self.0.open_uni().await?);
         Ok(SendStream::new(stream, self.rtt().unwrap_or_default()))
     }
 
     /// Accepts the next unidirectional stream.
     pub(crate) async fn accept_uni(&self) -> io::Result<RecvStream> {
-        let stream = self.0.accept_uni().await?;
+        let stream = RecvStreamKind::Quic(self.0.accept_uni().await?);
         Ok(RecvStream::new(stream, self.rtt().unwrap_or_default()))
     }
 

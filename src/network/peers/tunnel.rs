@@ -35,7 +35,7 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::gossip::transport::tcp;
-use crate::gossip::transport::tls::{TlsIdentity, raw_key_of};
+use crate::gossip::transport::tls::{TlsIdentity, peer_key};
 
 const ALPN_TUNNEL: &[u8] = b"cellfs/tunnel/1";
 /// Marks tunnel addresses among iroh's custom addresses.
@@ -54,7 +54,8 @@ type TunnelPacket = (CustomAddr, Bytes);
 /// The open tunnels of one endpoint.
 #[derive(Debug)]
 pub(super) struct TunnelHub {
-    identity: TlsIdentity,
+    /// Also the identity of the bulk connections.
+    pub(super) identity: TlsIdentity,
     queues: Arc<TunnelQueues>,
     arrivals: mpsc::Sender<TunnelPacket>,
     /// Taken when iroh binds the transport.
@@ -81,7 +82,7 @@ impl TunnelHub {
     pub(super) fn new(key: &NodeKey) -> io::Result<Self> {
         let (arrivals, inbox) = mpsc::channel(QUEUE_PACKETS_MAX);
         Ok(Self {
-            identity: TlsIdentity::new(&key.seed()).map_err(io::Error::other)?,
+            identity: TlsIdentity::new(&key.seed())?,
             queues: Arc::default(),
             arrivals,
             inbox: Mutex::new(Some(inbox)),
@@ -103,8 +104,7 @@ impl TunnelHub {
         addr: SocketAddr,
         own_port: u16,
     ) -> io::Result<CustomAddr> {
-        let config = self.identity.client(ALPN_TUNNEL, node.0);
-        let mut config = config.map_err(io::Error::other)?;
+        let mut config = self.identity.client(ALPN_TUNNEL, node.0)?;
         // The port hands clients with this name to the peer network, and not to HTTP.
         config.alpn_protocols.push(ALPN_BULK.to_vec());
         let stream = TcpStream::connect(addr).await?;
@@ -135,16 +135,13 @@ impl TunnelHub {
         tcp::configure(&begun.io)?;
         tolerate_loss(&begun.io);
         let ip = begun.io.peer_addr()?.ip().to_canonical();
-        let config = self.identity.server(ALPN_TUNNEL, |_| true);
-        let config = Arc::new(config.map_err(io::Error::other)?);
+        let config = Arc::new(self.identity.server(ALPN_TUNNEL, |_| true)?);
         let handshake = async {
             let mut stream = begun.into_stream(config).await?;
             io::Result::Ok((stream.read_u16().await?, stream))
         };
         let (port, stream) = timeout(timeouts::SLOW_HANDSHAKE, handshake).await??;
-        let keys = stream.get_ref().1.peer_certificates();
-        let key = keys.and_then(|keys| raw_key_of(keys.first()?));
-        let node = NodeId(key.ok_or(io::ErrorKind::InvalidData)?);
+        let node = NodeId(peer_key(stream.get_ref().1).ok_or(io::ErrorKind::InvalidData)?);
         let busy = || io::Error::other("too many tunnels are open");
         let (slots, place) = match is_member(node) {
             true => (&self.members, None),

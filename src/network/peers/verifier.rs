@@ -50,12 +50,8 @@ impl TicketTerms {
     }
 
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
-        [
-            &b"cellfs ticket verifier v1\0"[..],
-            &cell.0,
-            &wire::encode(self),
-        ]
-        .concat()
+        let domain = b"cellfs ticket verifier v1\0".as_slice();
+        [domain, &cell.0, &wire::encode(self)].concat()
     }
 }
 
@@ -86,8 +82,7 @@ impl TicketVerifier {
     pub(crate) fn is_authentic(&self, cell: NodeId) -> bool {
         let terms = &self.terms;
         terms.name.names_issuer(terms.issuer)
-            && <&[u8; 64]>::try_from(self.signature.as_slice())
-                .is_ok_and(|s| key::verify(terms.issuer, &terms.signed_bytes(cell), s))
+            && key::verify(terms.issuer, &terms.signed_bytes(cell), &self.signature)
     }
 }
 
@@ -110,11 +105,8 @@ impl VerifierSet {
         self.0
             .retain(|_, v| v.terms.expires_s.saturating_add(KEEP_EXPIRED_S) > now_s);
         if self.0.len() > VERIFIERS_MAX {
-            let mut by_expiry: Vec<_> = self
-                .0
-                .iter()
-                .map(|(name, v)| (v.terms.expires_s, *name))
-                .collect();
+            let expiries = self.0.iter().map(|(name, it)| (it.terms.expires_s, *name));
+            let mut by_expiry: Vec<_> = expiries.collect();
             by_expiry.sort_unstable();
             for (_, name) in by_expiry.iter().rev().skip(VERIFIERS_MAX) {
                 self.0.remove(name);

@@ -118,14 +118,12 @@ impl OfferSchedule {
 
     fn note(&mut self, link: LinkSerial, outcome: Option<OfferOutcome>, at: Instant) {
         let digest = self.digest.clone();
-        self.last.insert(
-            link,
-            LastOffer {
-                digest,
-                at,
-                outcome,
-            },
-        );
+        let offer = LastOffer {
+            digest,
+            at,
+            outcome,
+        };
+        self.last.insert(link, offer);
     }
 
     /// Records the end of an offer, unless its link has ended too.

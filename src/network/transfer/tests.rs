@@ -206,7 +206,7 @@ impl TransferTestNode {
     async fn join(name: &str, to: &Self, behavior: ServerBehavior) -> Self {
         let dir = TempDir::new().unwrap();
         let config = config(&dir, name);
-        let ticket = to.peers.invite(1, HOUR, &[]).await.unwrap().to_string();
+        let ticket = to.peers.invite(1, HOUR).await.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket)
             .await
             .unwrap();

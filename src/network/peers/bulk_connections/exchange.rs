@@ -7,7 +7,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -55,6 +55,13 @@ pub(crate) fn configure_socket(socket: TcpStream) -> io::Result<BufferedSocket> 
     Ok(BufReader::with_capacity(IN_BYTES, socket))
 }
 
+/// The bytes that the bulk connections of a link have carried.
+#[derive(Debug, Default)]
+pub(crate) struct BulkTraffic {
+    pub(crate) received: AtomicU64,
+    pub(crate) sent: AtomicU64,
+}
+
 /// An authenticated TLS connection to a member.
 #[derive(Debug)]
 pub(crate) struct BulkConnection {
@@ -71,11 +78,11 @@ pub(crate) struct BulkConnection {
     left: u32,
     /// The peer has finished writing.
     read_finished: bool,
-    pub(crate) traffic: Arc<super::BulkTraffic>,
+    traffic: Arc<BulkTraffic>,
 }
 
 impl BulkConnection {
-    pub(crate) fn new(mut tls: TlsStream<BufferedSocket>) -> Self {
+    pub(crate) fn new(mut tls: TlsStream<BufferedSocket>, traffic: Arc<BulkTraffic>) -> Self {
         match &mut tls {
             TlsStream::Client(s) => s.get_mut().1.set_buffer_limit(Some(OUT_BYTES)),
             TlsStream::Server(s) => s.get_mut().1.set_buffer_limit(Some(OUT_BYTES)),
@@ -90,11 +97,15 @@ impl BulkConnection {
             head_len: 0,
             left: 0,
             read_finished: false,
-            traffic: Arc::default(),
+            traffic,
         }
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.write_finished {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -105,19 +116,16 @@ impl BulkConnection {
             self.out.reserve_exact(OUT_BYTES - self.out.len());
         }
         let n = bytes.len().min(OUT_BYTES - self.out.len());
-        self.out
-            .extend_from_slice(bytes.get(..n).unwrap_or_default());
+        self.out.extend_from_slice(&bytes[..n]);
         if self.out.len() == OUT_BYTES {
             self.finish_frame();
             // The next write sends any remainder first.
-            if let Poll::Ready(Err(e)) = self.poll_send(cx) {
-                return Poll::Ready(Err(e));
-            }
+            let _sent_or_pending = self.poll_send(cx)?;
         }
         Poll::Ready(Ok(n))
     }
 
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.is_frame_ready && self.out.len() > HEAD_BYTES {
             self.finish_frame();
         }
@@ -170,13 +178,14 @@ impl BulkConnection {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_read(&mut self, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         // The writer has finished, so the reader must send the remaining output.
-        if self.write_finished
-            && self.is_frame_ready
-            && let Poll::Ready(Err(e)) = self.poll_send(cx)
-        {
-            return Poll::Ready(Err(e));
+        if self.write_finished && self.is_frame_ready {
+            let _sent_or_pending = self.poll_send(cx)?;
         }
         ready!(self.poll_head(cx))?;
         let most = to.remaining().min(self.left as usize);
@@ -308,7 +317,8 @@ impl BulkExchange {
         Arc::new(Self(Mutex::new(Some((conn, Box::new(release))))))
     }
 
-    fn with<T>(
+    /// Polls the connection.
+    pub(crate) fn with<T>(
         &self,
         act: impl FnOnce(&mut BulkConnection) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
@@ -318,36 +328,18 @@ impl BulkExchange {
         }
     }
 
-    pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.with(|conn| conn.poll_write(cx, bytes))
-    }
-
-    pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|conn| conn.poll_flush(cx))
-    }
-
-    pub(crate) fn poll_read(
-        &self,
-        cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.with(|conn| conn.poll_read(cx, to))
-    }
-
     /// Ends the outgoing stream.
     pub(crate) fn finish(&self) {
-        let _ = self.with(|conn| {
+        if let Some((conn, _)) = &mut *lock(&self.0) {
             conn.finish();
-            Poll::Ready(Ok(()))
-        });
+        }
     }
 
     /// Ends the connection at once.
     pub(crate) fn hang_up(&self) {
-        let _ = self.with(|conn| {
+        if let Some((conn, _)) = &mut *lock(&self.0) {
             conn.hang_up();
-            Poll::Ready(Ok(()))
-        });
+        }
     }
 }
 

@@ -234,3 +234,16 @@ fn a_full_log_reports_the_revocation_that_it_accepted() {
         [gone]
     );
 }
+
+impl MembershipLog {
+    /// Returns the opaque head notes in the `Forget` statements about a forgotten node.
+    pub(crate) fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
+        if !matches!(self.status(node), Some(MemberStatus::Forgotten { .. })) {
+            return Vec::new();
+        }
+        self.forgets()
+            .filter(|(_, f)| f.subject == node)
+            .map(|(_, f)| f.heads.clone())
+            .collect()
+    }
+}

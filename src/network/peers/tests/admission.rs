@@ -27,7 +27,7 @@ async fn invalid_tickets_are_refused_with_the_reason() {
         refusal(PeerTestNode::try_join(&other_cell.to_string()).await),
         PeerRefusal::OtherCell
     );
-    let old = a.peers.invite(5, Duration::ZERO, &[]).await.unwrap();
+    let old = a.peers.invite(5, Duration::ZERO).await.unwrap();
     let why = refusal(PeerTestNode::try_join(&old.to_string()).await);
     assert_eq!(why, PeerRefusal::TicketExpired);
     assert!(why.to_string().contains("`cellfs invite`"), "{why}");
@@ -226,7 +226,10 @@ async fn forgotten_node_and_its_later_invitees_are_refused() {
     a.peers.forget(b.id(), b"heads".to_vec()).await.unwrap();
     let forgotten = |n: &PeerTestNode| n.state_of(b.id()) == Some(MemberState::Forgotten);
     until("forgotten", || forgotten(&a) && forgotten(&c)).await;
-    assert_eq!(c.peers.forgotten_heads(b.id()), vec![b"heads".to_vec()]);
+    assert_eq!(
+        c.peers.core.with_log(|log| log.forgotten_heads(b.id())),
+        vec![b"heads".to_vec()]
+    );
     let late = PeerTestNode::join("late", &b.ticket(1).await).await;
     until("late is b's peer", || b.has_link(&late)).await;
     for n in [&a, &c] {

@@ -55,7 +55,7 @@ async fn round_trip(
 /// Returns the number of bulk connections from `of` served by `at`.
 fn served(at: &PeerTestNode, of: &PeerTestNode) -> usize {
     let link = at.peers.core.link(of.id());
-    link.map_or(0, |l| SERVED_MAX - l.bulk.available_permits())
+    link.map_or(0, |l| SERVED_MAX - l.bulk.served.available_permits())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

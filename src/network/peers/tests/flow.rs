@@ -31,7 +31,8 @@ async fn two_nodes_join_announce_and_ask() {
         (MemberState::Alive, MemberState::Us)
     );
     assert_eq!((at(&a).name.as_str(), at(&b).name.as_str()), ("a", "b"));
-    assert!(at(&a).rtt_ms.is_some() && at(&a).clock_skew_ms.unwrap().abs() < 60_000);
+    assert!(at(&a).rtt_ms.is_some());
+    assert!(b.peers.core.link(a.id()).unwrap().skew_ms.abs() < 60_000);
     assert_eq!(
         a.saw(|e| matches!(e, PeerEvent::Joined { node, .. } if *node == b.id())),
         1
@@ -99,9 +100,9 @@ async fn a_restarted_node_is_found_again_and_its_new_state_wins() {
     b.peers.set_state("k", "old").unwrap();
     until("old state", || a.value(&b, "k").as_deref() == Some("old")).await;
     for round in 0..2 {
-        let before = b.peers.generation();
+        let before = b.peers.core.generation;
         b = b.restart().await;
-        assert!(b.peers.generation() > before);
+        assert!(b.peers.core.generation > before);
         b.peers.set_state("k", &format!("new {round}")).unwrap();
         until("link again", || a.has_link(&b) && b.has_link(&a)).await;
         until("new state", || {
@@ -166,4 +167,20 @@ async fn slow_reader_receives_the_whole_response() {
     recv.read_to_end(&mut answer).await.unwrap();
     answer.reverse();
     assert!(answer == bytes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_whose_task_panics_is_replaced() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    until("link", || a.has_link(&b) && b.has_link(&a)).await;
+    let (core, link) = (a.peers.core.clone(), a.peers.core.link(b.id()).unwrap());
+    let (old, guard) = (link.serial, dial::LinkGuard(core.clone(), link));
+    let task = tokio::spawn(async move {
+        let _guard = guard;
+        panic!("a fault in the task of a link");
+    });
+    assert!(task.await.unwrap_err().is_panic());
+    assert!(core.link(b.id()).is_none_or(|it| it.serial != old));
+    until("a new link", || a.has_link(&b) && b.has_link(&a)).await;
 }

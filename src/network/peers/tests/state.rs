@@ -50,7 +50,7 @@ async fn gossip_restarts_after_a_crash() {
     a.peers.set_state("k", "1").unwrap();
     until("state", || b.value(&a, "k").as_deref() == Some("1")).await;
     for n in 2..4 {
-        a.peers.core.gossip.kill();
+        a.peers.kill_gossip();
         a.peers.set_state("k", &n.to_string()).unwrap();
         until("state", || b.value(&a, "k") == Some(n.to_string())).await;
         b.peers.set_state("k", &n.to_string()).unwrap();
