@@ -43,7 +43,7 @@ use crate::base::interrupt;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::network::peers::PeerNetwork;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::network::transfer::scheduler::{ChunkFailure, DownloadId};
+use crate::network::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId};
 use crate::storage::chunk::ChunkId;
 use crate::storage::chunk::store::ChunkStore;
 use crate::storage::git::objects::ObjectStore;
@@ -157,9 +157,9 @@ enum TransferMessage {
     Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
     Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
     /// A chunk request finished, with the number of bytes received or a failure.
-    ChunkDone(NodeId, DownloadId, u32, Result<u32, ChunkFailure>),
+    ChunkDone(ChunkTask, Result<u32, ChunkFailure>),
     /// A chunk about to be requested is already stored locally.
-    ChunkAlreadyLocal(NodeId, DownloadId, u32),
+    ChunkAlreadyLocal(ChunkTask),
     /// A download finished. The flag is true if the file is complete and durable.
     Finished(DownloadId, bool),
     /// An attempt to turn a version into a container has ended.
@@ -284,24 +284,18 @@ impl TransferService {
             deadline: deadline.clone(),
             reply,
         };
-        let ending = || TransferError("the node is shutting down".to_owned());
-        let sent = self
-            .shared
-            .to_coordinator
-            .blocking_send(TransferMessage::Range(fetch));
-        sent.map_err(|_| ending())?;
+        // A refused message is dropped, which disconnects the answer.
+        self.send_blocking(TransferMessage::Range(fetch));
         let time_left = || (*lock(&deadline) + GRACE).saturating_duration_since(Instant::now());
-        loop {
+        let why = loop {
             match interrupt::recv_timeout(&answer, time_left()) {
                 Ok(answer) => return answer,
-                Err(RecvTimeoutError::Timeout)
-                    if !time_left().is_zero() && !interrupt::is_requested() => {}
-                Err(RecvTimeoutError::Timeout) => {
-                    return Err(TransferError("the download timed out".to_owned()));
-                }
-                Err(RecvTimeoutError::Disconnected) => return Err(ending()),
+                Err(RecvTimeoutError::Disconnected) => break "the node is shutting down",
+                Err(_) if !time_left().is_zero() && !interrupt::is_requested() => {}
+                Err(_) => break "the download timed out",
             }
-        }
+        };
+        Err(TransferError(why.to_owned()))
     }
 
     /// Downloads whole files in the background. A head may be paired with the previous version,
@@ -397,12 +391,9 @@ impl TransferContext {
         let Some(chunks) = self.storage.chunks(volume) else {
             return false;
         };
-        match chunks.flush() {
-            Ok(()) => true,
-            Err(e) => {
-                tracing::warn!(%volume, error = %e, "cannot flush downloaded chunks");
-                false
-            }
-        }
+        chunks
+            .flush()
+            .inspect_err(|error| tracing::warn!(%volume, %error, "cannot flush downloaded chunks"))
+            .is_ok()
     }
 }

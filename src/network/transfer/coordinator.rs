@@ -24,8 +24,8 @@ use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::network::transfer::scheduler::chunk_set::ChunkSet;
 use crate::network::transfer::scheduler::{
-    ChunkScheduler, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId, SchedulerInput,
-    SchedulerOutput, StallReason,
+    ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId,
+    SchedulerInput, SchedulerOutput, StallReason,
 };
 
 const TICK: Duration = Duration::from_millis(50);
@@ -56,6 +56,8 @@ struct ActiveDownload {
     entry: Arc<DownloadEntry>,
     keep: bool,
     is_finishing: bool,
+    /// Whether the scheduler has reported a stall.
+    was_stuck: bool,
     idle_since: Option<u64>,
     /// End offset of the last read. `ahead_to` is the end of the following read-ahead.
     last_read_end: u64,
@@ -98,11 +100,10 @@ struct TransferCoordinator<'a> {
     /// When complete latest versions are due to become containers.
     finalize_at: BTreeMap<TransferKey, u64>,
     is_finalizing: bool,
-    tasks: HashMap<(NodeId, DownloadId, u32), AbortHandle>,
+    tasks: HashMap<ChunkTask, AbortHandle>,
     waiting: HashMap<u64, BlockedRead>,
     readers: HashMap<ReaderId, u64>,
     connected: BTreeSet<NodeId>,
-    stuck: BTreeMap<DownloadId, StallReason>,
     stall: stall::StallClock,
 }
 
@@ -130,7 +131,6 @@ pub(super) async fn run(
         waiting: HashMap::new(),
         readers: HashMap::new(),
         connected: BTreeSet::new(),
-        stuck: BTreeMap::new(),
         stall: stall::StallClock::default(),
     };
     if let Some(pace) = coordinator.orders.pace {
@@ -140,23 +140,24 @@ pub(super) async fn run(
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_paused = false;
     loop {
-        let mut batch = Vec::new();
-        tokio::select! {
+        let first = tokio::select! {
             biased;
             _ = tick.tick(), if !is_paused => {
                 coordinator.tick();
                 is_paused = coordinator.is_idle();
                 jobs::note_run();
+                continue;
             }
-            _ = messages.recv_many(&mut batch, BATCH) => {}
-        }
-        if is_paused && !batch.is_empty() {
+            message = messages.recv() => message,
+        };
+        if std::mem::take(&mut is_paused) {
             // The tick learns which peers have connected during the pause.
-            is_paused = false;
             coordinator.tick();
         }
-        for m in batch {
-            coordinator.handle_message(m);
+        // Each message stays in the queue until its turn, so a panic loses no later message.
+        let later = std::iter::from_fn(|| messages.try_recv().ok());
+        for message in first.into_iter().chain(later).take(BATCH) {
+            coordinator.handle_message(message);
         }
     }
 }
@@ -200,33 +201,23 @@ impl TransferCoordinator<'_> {
             }
             TransferMessage::Range(fetch) => self.fetch(fetch),
             TransferMessage::Loaded(name, loaded) => self.on_loaded(name, loaded),
-            TransferMessage::Held(peer, files, availability) => match availability {
-                Some(availability) => {
-                    for (file, held) in files.into_iter().zip(availability) {
-                        self.dispatch(SchedulerInput::Availability { peer, file, held });
-                    }
+            TransferMessage::Held(peer, files, Some(availability)) => {
+                for (file, held) in files.into_iter().zip(availability) {
+                    self.dispatch(SchedulerInput::Availability { peer, file, held });
                 }
-                None => self.dispatch(SchedulerInput::QueryFailed { peer, files }),
-            },
-            TransferMessage::ChunkDone(peer, file, chunk, done) => {
-                self.tasks.remove(&(peer, file, chunk));
-                self.dispatch(match done {
-                    Ok(bytes) => SchedulerInput::Received {
-                        peer,
-                        file,
-                        chunk,
-                        bytes,
-                    },
-                    Err(why) => SchedulerInput::Failed {
-                        peer,
-                        file,
-                        chunk,
-                        why,
-                    },
-                });
             }
-            TransferMessage::ChunkAlreadyLocal(peer, file, chunk) => {
-                self.tasks.remove(&(peer, file, chunk));
+            TransferMessage::Held(peer, files, None) => {
+                self.dispatch(SchedulerInput::QueryFailed { peer, files });
+            }
+            TransferMessage::ChunkDone(task, outcome) => {
+                self.tasks.remove(&task);
+                if outcome.is_ok() {
+                    self.stall.note_progress();
+                }
+                self.dispatch(SchedulerInput::Ended(task, outcome));
+            }
+            TransferMessage::ChunkAlreadyLocal(task @ ChunkTask { file, chunk, .. }) => {
+                self.tasks.remove(&task);
                 self.dispatch(SchedulerInput::FoundLocally { file, chunk });
             }
             TransferMessage::Finished(file, ok) => self.on_finished(file, ok),
@@ -236,11 +227,7 @@ impl TransferCoordinator<'_> {
     }
 
     fn dispatch(&mut self, input: SchedulerInput) {
-        let now = self.now();
-        if matches!(input, SchedulerInput::Received { .. }) {
-            self.stall.note_progress();
-        }
-        for output in self.scheduler.handle(input, now) {
+        for output in self.scheduler.handle(input, self.now()) {
             self.execute(output);
         }
     }
@@ -250,37 +237,29 @@ impl TransferCoordinator<'_> {
             SchedulerOutput::QueryAvailability { peer, files } => {
                 self.query_availability(peer, &files);
             }
-            SchedulerOutput::Request {
-                peer,
-                file,
-                chunk,
-                class,
-            } => {
-                let Some(open) = self.open.get(&file) else {
-                    return;
-                };
-                let of = (file, open.entry.clone());
-                let work = download::download_chunk(self.shared.clone(), peer, of, chunk, class);
-                let task = tokio::spawn(work).abort_handle();
-                if let Some(before) = self.tasks.insert((peer, file, chunk), task) {
-                    before.abort();
+            SchedulerOutput::Request(task, class) => {
+                self.abort(task);
+                if let Some(entry) = self.open.get(&task.file).map(|it| it.entry.clone()) {
+                    let work = download::download_chunk(self.shared.clone(), task, entry, class);
+                    self.tasks.insert(task, tokio::spawn(work).abort_handle());
                 }
             }
-            SchedulerOutput::Cancel { peer, file, chunk } => {
-                if let Some(task) = self.tasks.remove(&(peer, file, chunk)) {
-                    task.abort();
-                }
-            }
+            SchedulerOutput::Cancel(task) => self.abort(task),
             SchedulerOutput::Ready(reader) => self.on_reader_ready(reader),
             SchedulerOutput::Done(file) => self.on_downloaded(file),
             SchedulerOutput::Stuck(file, why) => self.on_stuck(file, why),
         }
     }
 
+    fn abort(&mut self, task: ChunkTask) {
+        if let Some(running) = self.tasks.remove(&task) {
+            running.abort();
+        }
+    }
+
     /// Asks a peer for its chunks of the files, with a separate request per volume.
     fn query_availability(&mut self, peer: NodeId, files: &[DownloadId]) {
-        let mut by_volume: BTreeMap<VolumeName, Vec<(DownloadId, Arc<DownloadEntry>)>> =
-            BTreeMap::new();
+        let mut by_volume: BTreeMap<VolumeName, Vec<_>> = BTreeMap::new();
         for file in files {
             if let Some(o) = self.open.get(file) {
                 let volume = o.entry.name.0.clone();
@@ -309,13 +288,7 @@ impl TransferCoordinator<'_> {
     fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>, purpose: DownloadPurpose) {
         let replaced = previous.filter(|_| purpose != DownloadPurpose::OldVersion);
         // If the previous version is still downloading, use its predecessor as the delta base.
-        let before = previous.and_then(|o| {
-            self.orders
-                .wanted
-                .get(&(name.0.clone(), o))
-                .copied()
-                .flatten()
-        });
+        let before = previous.and_then(|old| *self.orders.wanted.get(&(name.0.clone(), old))?);
         let previous = before.or(previous);
         if self.orders.wanted.len() >= KEEP_MAX {
             tracing::warn!(volume = %name.0, "the download queue is full");
@@ -440,6 +413,7 @@ impl TransferCoordinator<'_> {
         let open = ActiveDownload {
             keep,
             is_finishing: false,
+            was_stuck: false,
             idle_since: None,
             last_read_end: u64::MAX,
             ahead_to: u64::MAX,
@@ -505,19 +479,21 @@ impl TransferCoordinator<'_> {
             return;
         };
         self.files.remove(&o.entry.name);
-        self.stuck.remove(&file);
         self.dispatch(SchedulerInput::Drop(file));
         // Requeue the blocked readers by reloading the file.
-        let all = self.waiting.iter().filter(|(_, w)| w.file == file);
-        let all: Vec<u64> = all.map(|(n, _)| *n).collect();
-        for n in all {
-            if let Some(w) = self.waiting.remove(&n) {
-                for r in &w.readers {
-                    self.readers.remove(r);
-                }
-                self.load(w.fetch.name.clone(), Some(w.fetch));
-            }
+        for read in self.take_reads(|read| read.file == file) {
+            self.load(read.fetch.name.clone(), Some(read.fetch));
         }
+    }
+
+    /// Removes the blocked reads that meet a condition.
+    fn take_reads(&mut self, is_taken: impl Fn(&BlockedRead) -> bool) -> Vec<BlockedRead> {
+        let taken = self.waiting.extract_if(|_, read| is_taken(read));
+        let taken: Vec<_> = taken.map(|(_, read)| read).collect();
+        for reader in taken.iter().flat_map(|read| &read.readers) {
+            self.readers.remove(reader);
+        }
+        taken
     }
 
     fn register_reader(&mut self, file: DownloadId, fetch: RangeRequest) {
@@ -540,20 +516,15 @@ impl TransferCoordinator<'_> {
         let pieces = o.entry.chunks_in(&fetch.range);
         let next = fetch.range.end..fetch.range.end.saturating_add(o.ahead);
         let ahead = pieces.end..o.entry.chunks_in(&next).end.max(pieces.end);
-        o.ahead_to = o
-            .entry
-            .byte_range(ahead.end.saturating_sub(1))
-            .end
-            .max(o.last_read_end);
+        let last_ahead = o.entry.byte_range(ahead.end.saturating_sub(1));
+        o.ahead_to = last_ahead.end.max(o.last_read_end);
         let mut parts = o.entry.first_occurrences_outside(&pieces);
         parts.insert(0, pieces);
         let left = lock(&fetch.deadline).saturating_duration_since(Instant::now());
         let deadline = now + u64::try_from(left.as_millis()).unwrap_or(u64::MAX / 2);
         let number = self.next_id();
         let readers: Vec<ReaderId> = parts.iter().map(|_| self.next_id()).collect();
-        for r in &readers {
-            self.readers.insert(*r, number);
-        }
+        self.readers.extend(readers.iter().map(|it| (*it, number)));
         let waiting = BlockedRead {
             file,
             readers: readers.iter().copied().collect(),
@@ -572,27 +543,21 @@ impl TransferCoordinator<'_> {
     }
 
     fn on_reader_ready(&mut self, reader: ReaderId) {
-        let Some(number) = self.readers.remove(&reader) else {
-            return;
-        };
-        let Some(w) = self.waiting.get_mut(&number) else {
-            return;
-        };
-        w.readers.remove(&reader);
-        if w.readers.is_empty()
-            && let Some(w) = self.waiting.remove(&number)
+        if let Some(number) = self.readers.remove(&reader)
+            && let Entries::Occupied(mut read) = self.waiting.entry(number)
         {
-            let _reader_may_be_gone = w.fetch.reply.try_send(Ok(()));
+            read.get_mut().readers.remove(&reader);
+            if read.get().readers.is_empty() {
+                let _reader_may_be_gone = read.remove().fetch.reply.try_send(Ok(()));
+            }
         }
     }
 
     fn on_downloaded(&mut self, file: DownloadId) {
-        let Some(o) = self.open.get_mut(&file) else {
+        let open = self.open.get_mut(&file);
+        let Some(o) = open.filter(|o| o.entry.is_kept && !o.is_finishing) else {
             return;
         };
-        if o.is_finishing || !o.entry.is_kept {
-            return;
-        }
         o.is_finishing = true;
         let entry = o.entry.clone();
         self.shared.spawn_work(
@@ -645,12 +610,12 @@ impl TransferCoordinator<'_> {
     }
 
     fn on_stuck(&mut self, file: DownloadId, why: StallReason) {
-        let Some(o) = self.open.get(&file) else {
+        let Some(o) = self.open.get_mut(&file) else {
             return;
         };
-        let name = o.entry.name.clone();
+        let name = &o.entry.name;
         tracing::info!(volume = %name.0, head = %name.1, ?why, "large-file download stalled");
-        self.stuck.insert(file, why);
+        o.was_stuck = true;
         let is_read = self.waiting.values().any(|w| w.file == file);
         // Yield the slot to queued files.
         if o.keep && !is_read && why != StallReason::NoPeer && !self.queue.is_empty() {
@@ -664,13 +629,12 @@ fn refuse(fetch: &RangeRequest, why: &str) {
     let _reader_may_be_gone = fetch.reply.try_send(Err(TransferError(why.to_owned())));
 }
 
-fn describe_stall(why: Option<StallReason>) -> &'static str {
+fn describe_stall(why: StallReason) -> &'static str {
     match why {
-        None => "the download timed out",
-        Some(StallReason::NoPeer) => "no other node is connected",
-        Some(StallReason::NoHolder) => "no node that is connected has them",
-        Some(StallReason::HoldersSuspended) => "the nodes that have the content do not answer",
-        Some(StallReason::Disk) => "cannot write the content to this node's disk",
+        StallReason::NoPeer => "no other node is connected",
+        StallReason::NoHolder => "no node that is connected has them",
+        StallReason::HoldersSuspended => "the nodes that have the content do not answer",
+        StallReason::Disk => "cannot write the content to this node's disk",
     }
 }
 
@@ -701,13 +665,10 @@ fn load(
             entry.defer_container = true;
             return Some((Arc::new(entry), missing));
         }
-        entry.in_container = match chunks.create_container(entry.sha256, &entry.chunks) {
-            Ok(owns_container) => owns_container,
-            Err(e) => {
-                tracing::warn!(volume = %name.0, error = %e, "cannot create a container for a large file");
-                return None;
-            }
-        };
+        let created = chunks.create_container(entry.sha256, &entry.chunks);
+        entry.in_container = created
+            .inspect_err(|error| tracing::warn!(volume = %name.0, %error, "cannot create a container for a large file"))
+            .ok()?;
     }
     Some((Arc::new(entry), missing))
 }

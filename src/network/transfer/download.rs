@@ -22,7 +22,7 @@ use crate::network::frame;
 use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
 use crate::network::replicator::exchange::oid_to_bytes;
 use crate::network::request::{PeerRequest, RequestStreams};
-use crate::network::transfer::scheduler::{ChunkFailure, DownloadId, RequestClass};
+use crate::network::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId, RequestClass};
 use crate::network::transfer::wire::{
     AvailabilityQuery, ChunkRequest, ChunkRestRequest, availability_bytes_max, read_availability,
 };
@@ -79,9 +79,8 @@ pub(super) async fn query_availability(
     if let Err(error) = &held {
         tracing::debug!(peer = %peer.short(), %error, "availability query failed");
     }
-    shared
-        .send(TransferMessage::Held(peer, files, held.ok()))
-        .await;
+    let report = TransferMessage::Held(peer, files, held.ok());
+    shared.send(report).await;
 }
 
 /// Why a received chunk was not stored.
@@ -94,10 +93,8 @@ enum StoreChunkError {
 /// A request to a peer for a chunk of a file.
 #[derive(Clone)]
 struct ChunkDownload {
-    peer: NodeId,
-    file: DownloadId,
+    task: ChunkTask,
     entry: Arc<DownloadEntry>,
-    index: u32,
     chunk: ChunkRef,
     class: RequestClass,
 }
@@ -105,36 +102,35 @@ struct ChunkDownload {
 /// Downloads a chunk from a peer into the store.
 pub(super) async fn download_chunk(
     shared: Arc<TransferContext>,
-    peer: NodeId,
-    (file, entry): (DownloadId, Arc<DownloadEntry>),
-    index: u32,
+    task: ChunkTask,
+    entry: Arc<DownloadEntry>,
     class: RequestClass,
 ) {
-    let Some(piece) = entry.chunks.get(index as usize).copied() else {
+    let Some(chunk) = entry.chunks.get(task.chunk as usize).copied() else {
         return;
     };
     let chunks = shared.storage.chunks(&entry.name.0);
     let is_here = |id: &_| chunks.as_ref().is_some_and(|c| c.has(id));
-    let bases = entry.delta_bases.select(&entry.byte_range(index), is_here);
+    let bases = entry
+        .delta_bases
+        .select(&entry.byte_range(task.chunk), is_here);
     let asked = ChunkDownload {
-        peer,
-        file,
+        task,
         entry,
-        index,
-        chunk: piece,
+        chunk,
         class,
     };
     // The chunk may have arrived meanwhile for a different file or version.
     if is_here(&asked.chunk.id) && reuse_local_chunk(&shared, &asked).await {
-        let m = TransferMessage::ChunkAlreadyLocal(peer, file, index);
-        return shared.send(m).await;
+        return shared.send(TransferMessage::ChunkAlreadyLocal(task)).await;
     }
     match request_chunk(&shared, &asked, &bases).await {
         // Store in a separate task, so cancelling the request cannot discard a received chunk.
-        Ok(received) => {
-            tokio::spawn(store_and_report(shared, asked, received));
+        Ok(received) => _ = tokio::spawn(store_and_report(shared, asked, received)),
+        Err(why) => {
+            let report = TransferMessage::ChunkDone(task, Err(why));
+            shared.send(report).await;
         }
-        Err(why) => report_result(&shared, &asked, Err(why)).await,
     }
 }
 
@@ -153,18 +149,9 @@ async fn reuse_local_chunk(shared: &Arc<TransferContext>, of: &ChunkDownload) ->
         let chunks = shared.storage.chunks(volume)?;
         shared.mark_unflushed(volume, of.chunk.id, of.chunk.len);
         // On failure the chunk is downloaded normally, and the download reports the error.
-        chunks.fill_from_store(&of.entry.sha256, of.index).ok()
+        chunks.fill_from_store(&of.entry.sha256, of.task.chunk).ok()
     });
     matches!(work.await, Ok(Some(true)))
-}
-
-async fn report_result(
-    shared: &TransferContext,
-    of: &ChunkDownload,
-    done: Result<u32, ChunkFailure>,
-) {
-    let m = TransferMessage::ChunkDone(of.peer, of.file, of.index, done);
-    shared.send(m).await;
 }
 
 async fn request_chunk(
@@ -173,7 +160,7 @@ async fn request_chunk(
     bases: &[ChunkRef],
 ) -> Result<ReceivedChunk, ChunkFailure> {
     let peers = shared.peers.get().ok_or(ChunkFailure::Interrupted)?;
-    let can_resume = peers.can_resume(of.peer);
+    let can_resume = peers.can_resume(of.task.peer);
     let is_urgent = of.class == RequestClass::Urgent;
     let mut route = ChunkRoute::Bulk { is_urgent };
     loop {
@@ -183,7 +170,7 @@ async fn request_chunk(
         let beginning = beginning.unwrap_or_default();
         let base_ids: Vec<_> = bases.iter().map(|it| it.id).collect();
         let request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
-        let way = (of.peer, route);
+        let way = (of.task.peer, route);
         let answer = match u32::try_from(beginning.len()).ok().filter(|_| can_resume) {
             Some(offset) => send_request(peers, way, &ChunkRestRequest(request, offset)).await,
             None => send_request(peers, way, &request).await,
@@ -191,16 +178,16 @@ async fn request_chunk(
         let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
         let received = match answer {
             Ok(answer) => read_response(shared, of, (bases, beginning), answer).await,
-            Err(e) => Err(interrupted(of.peer, &e)),
+            Err(e) => Err(interrupted(of.task.peer, &e)),
         };
         // A broken bulk connection does not mean the member is down. Retry over the main
         // connection.
         if !(is_bulk && matches!(received, Err(ChunkFailure::Interrupted))) {
             return received;
         }
-        peers.suspend_bulk_connections(of.peer);
+        peers.suspend_bulk_connections(of.task.peer);
         // The time lost on TCP must not count as silence of the peer.
-        lock(&shared.alive).insert(of.peer);
+        lock(&shared.alive).insert(of.task.peer);
         route = ChunkRoute::Link;
     }
 }
@@ -226,7 +213,7 @@ async fn store_and_report(
         StoreChunkError::Failed(why) => why,
         StoreChunkError::BaseMissing => ChunkFailure::Interrupted,
     });
-    report_result(&shared, &of, done).await;
+    shared.send(TransferMessage::ChunkDone(of.task, done)).await;
 }
 
 /// Stores a received chunk. Returns the number of bytes transmitted.
@@ -242,20 +229,15 @@ async fn store_received(
         let chunks = shared.storage.chunks(&of.entry.name.0);
         let chunks = chunks.ok_or(StoreChunkError::Failed(ChunkFailure::Disk))?;
         let is_resumed = matches!(&received, ReceivedChunk::Rest(it) if !it.beginning.is_empty());
-        let (bytes, received) = match received {
-            ReceivedChunk::Rest(rest) => {
-                let received = u32::try_from(rest.body.len()).unwrap_or(u32::MAX);
-                (rest.into_content(of.chunk.len), received)
-            }
-            ReceivedChunk::Spliced {
-                bases: like,
-                splice,
-            } => {
-                let made = apply_delta(&chunks, &like, &splice, of.chunk.len)?;
-                (made, u32::try_from(splice.len()).unwrap_or(u32::MAX))
+        let (received, bytes) = match received {
+            ReceivedChunk::Rest(rest) => (rest.body.len(), rest.into_content(of.chunk.len)),
+            ReceivedChunk::Spliced { bases, splice } => {
+                let made = apply_delta(&chunks, &bases, &splice, of.chunk.len)?;
+                (splice.len(), made)
             }
         };
-        let done = store(&shared, &chunks, &of.entry, of.index, &bytes);
+        let received = u32::try_from(received).unwrap_or(u32::MAX);
+        let done = store(&shared, &chunks, &of, &bytes);
         if done != Err(ChunkFailure::Disk) {
             chunks.partial.remove(&of.chunk.id);
         }
@@ -278,14 +260,10 @@ fn apply_delta(
 ) -> Result<Vec<u8>, StoreChunkError> {
     let mut like = Vec::new();
     for p in of {
-        match chunks.read(&p.id) {
-            Ok(Some(bytes)) => like.extend_from_slice(&bytes),
-            Ok(None) => return Err(StoreChunkError::BaseMissing),
-            Err(e) => {
-                tracing::warn!(chunk = %p.id, error = %e, "cannot read a delta base");
-                return Err(StoreChunkError::BaseMissing);
-            }
-        }
+        let base = chunks
+            .read(&p.id)
+            .inspect_err(|error| tracing::warn!(chunk = %p.id, %error, "cannot read a delta base"));
+        like.extend_from_slice(&base.ok().flatten().ok_or(StoreChunkError::BaseMissing)?);
     }
     splice::apply(&like, splice, len).map_err(|e| {
         tracing::debug!(error = %e, "invalid delta");
@@ -297,12 +275,10 @@ fn apply_delta(
 fn store(
     shared: &TransferContext,
     chunks: &ChunkStore,
-    entry: &DownloadEntry,
-    index: u32,
+    of: &ChunkDownload,
     bytes: &[u8],
 ) -> Result<(), ChunkFailure> {
-    let volume = &entry.name.0;
-    let chunk = entry.chunks.get(index as usize).ok_or(ChunkFailure::Disk)?;
+    let (entry, chunk, volume) = (&of.entry, of.chunk, &of.entry.name.0);
     let discarded = read_lock(&shared.discarded);
     if discarded.contains(&entry.name) {
         return Err(ChunkFailure::Disk);
@@ -310,7 +286,7 @@ fn store(
     // Mark before writing, so the chunk is never advertised before being durable.
     shared.mark_unflushed(volume, chunk.id, chunk.len);
     let put = || chunks.put(&chunk.id, bytes).map(drop);
-    let fill = || chunks.fill(&entry.sha256, index, bytes);
+    let fill = || chunks.fill(&entry.sha256, of.task.chunk, bytes);
     let filled = match entry.in_container {
         false => put(),
         true => match fill() {
@@ -342,11 +318,9 @@ pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
     let Some(chunks) = shared.storage.chunks(&entry.name.0) else {
         return false;
     };
-    let done = match entry.defer_container {
-        true => Ok(()),
-        false => fill_container(&chunks, entry),
-    };
-    if let Err(e) = done {
+    if !entry.defer_container
+        && let Err(e) = fill_container(&chunks, entry)
+    {
         tracing::warn!(volume = %entry.name.0, error = %e, "cannot complete a container");
         return false;
     }

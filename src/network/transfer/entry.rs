@@ -13,6 +13,9 @@ use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead, ManifestNodeKind
 use crate::storage::chunk::{ChunkRef, Sha256};
 use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
+/// Chunks looked up in the store per batch.
+const LOOKUP_BATCH: usize = 4096;
+
 /// An error loading a manifest.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ManifestLoadError {
@@ -72,12 +75,11 @@ pub(super) fn read_head(
     head: &Oid,
 ) -> Result<ManifestHead, ManifestLoadError> {
     let bytes = objs.get(head, ObjectKind::Blob)?;
-    let short = bytes
-        .get(..HEAD_BYTES)
-        .filter(|_| bytes.len() == HEAD_BYTES);
-    let bytes = short
-        .ok_or_else(|| ManifestLoadError::Manifest("the head has the wrong length".to_owned()))?;
-    manifest::parse_head(bytes).map_err(|e| ManifestLoadError::Manifest(e.to_string()))
+    if bytes.len() != HEAD_BYTES {
+        let why = "the head has the wrong length".to_owned();
+        return Err(ManifestLoadError::Manifest(why));
+    }
+    manifest::parse_head(&bytes).map_err(|e| ManifestLoadError::Manifest(e.to_string()))
 }
 
 /// Calls `f` with batches of a file's chunks and the index of the batch's first chunk. Returns the
@@ -85,16 +87,15 @@ pub(super) fn read_head(
 pub(super) fn for_each_batch(
     objs: &dyn ObjectStore,
     head: &ManifestHead,
-    some: usize,
     mut f: impl FnMut(u32, &[ChunkRef]),
 ) -> Result<u32, ManifestLoadError> {
     let mut get = |id: &Oid, kind| read_manifest_node(objs, id, kind);
-    let mut batch = Vec::with_capacity(some);
+    let mut batch = Vec::with_capacity(LOOKUP_BATCH);
     let mut first = 0u32;
     for place in manifest::iter_chunks(head, &mut get) {
         let place = place.map_err(|e| ManifestLoadError::Manifest(e.to_string()))?;
         batch.push(place.chunk);
-        if batch.len() == some {
+        if batch.len() == LOOKUP_BATCH {
             f(first, &batch);
             first = place.index + 1;
             batch.clear();
@@ -117,7 +118,7 @@ impl DownloadEntry {
         let chunks = storage.chunks(volume).ok_or(ManifestLoadError::NoVolume)?;
         let head = read_head(&*objs, head)?;
         let (mut pieces, mut lacks) = (Vec::new(), Vec::new());
-        let count = for_each_batch(&*objs, &head, 4096, |first, some| {
+        let count = for_each_batch(&*objs, &head, |first, some| {
             for n in chunks.missing_chunks(some, some.len()) {
                 lacks.push(first + u32::try_from(n).unwrap_or(0));
             }
@@ -127,10 +128,7 @@ impl DownloadEntry {
         let mut firsts = BTreeMap::new();
         let mut seen = HashMap::new();
         for n in lacks {
-            let Some(p) = pieces.get(n as usize) else {
-                continue;
-            };
-            let first = *seen.entry(p.id).or_insert(n);
+            let first = *seen.entry(pieces[n as usize].id).or_insert(n);
             if first == n {
                 missing.insert(n);
             } else {

@@ -56,7 +56,7 @@ pub(crate) const QUERY_FILES_MAX: usize = 64;
 /// Maximum number of tracked peers.
 const PEERS_MAX: usize = 4096;
 
-/// The priority of a chunk request, most urgent first.
+/// The priority of a chunk request, most urgent first. The discriminant travels in the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestClass {
     /// A reader is blocked on the chunk.
@@ -80,6 +80,15 @@ pub(crate) enum ChunkFailure {
     Interrupted,
     /// Writing the chunk to the local disk failed.
     Disk,
+}
+
+/// A chunk of a file, and the peer that is asked for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct ChunkTask {
+    pub peer: NodeId,
+    pub file: DownloadId,
+    /// The index of the chunk in the file.
+    pub chunk: u32,
 }
 
 /// An event for the scheduler.
@@ -141,34 +150,15 @@ pub(crate) enum SchedulerInput {
     },
     /// A peer is sending bytes.
     Alive(NodeId),
-    /// A chunk was received, verified and stored.
-    Received {
-        /// The sending peer.
-        peer: NodeId,
-        /// The file.
-        file: DownloadId,
-        /// The chunk index.
-        chunk: u32,
-        /// The transmitted bytes. A delta is shorter than the chunk.
-        bytes: u32,
-    },
+    /// A chunk request ended. On success the chunk is verified and stored, and the number is that of the
+    /// transmitted bytes. A delta is shorter than the chunk.
+    Ended(ChunkTask, Result<u32, ChunkFailure>),
     /// A chunk was found in the local store.
     FoundLocally {
         /// The file.
         file: DownloadId,
         /// The chunk index.
         chunk: u32,
-    },
-    /// A chunk request failed.
-    Failed {
-        /// The requested peer.
-        peer: NodeId,
-        /// The file.
-        file: DownloadId,
-        /// The chunk index.
-        chunk: u32,
-        /// The cause.
-        why: ChunkFailure,
     },
     /// Time passed.
     Tick,
@@ -185,25 +175,9 @@ pub(crate) enum SchedulerOutput {
         files: Vec<DownloadId>,
     },
     /// Request a chunk from a peer.
-    Request {
-        /// The peer to ask.
-        peer: NodeId,
-        /// The file.
-        file: DownloadId,
-        /// The chunk index.
-        chunk: u32,
-        /// The request's priority.
-        class: RequestClass,
-    },
+    Request(ChunkTask, RequestClass),
     /// Cancel a request. A chunk arriving anyway is still accepted.
-    Cancel {
-        /// The requested peer.
-        peer: NodeId,
-        /// The file.
-        file: DownloadId,
-        /// The chunk index.
-        chunk: u32,
-    },
+    Cancel(ChunkTask),
     /// A reader's chunks are stored. Read-ahead continues until the reader's deadline.
     Ready(ReaderId),
     /// A file is complete.
@@ -234,8 +208,6 @@ pub(crate) struct DownloadProgress {
     pub left: u64,
     /// Recent rate in chunk bytes per second.
     pub rate: u64,
-    /// Bytes received per peer.
-    pub from: Vec<(NodeId, u64)>,
     /// The reason, if the download is stalled.
     pub stuck: Option<StallReason>,
 }
@@ -251,10 +223,6 @@ pub(crate) struct PeerDownloadStats {
     pub bytes: u64,
     /// Bytes requested and not yet received.
     pub in_flight: u64,
-    /// The current limit on bytes in flight.
-    pub window: u64,
-    /// Whether the peer is suspended for sending corrupt data.
-    pub lied: bool,
 }
 
 #[derive(Debug)]
@@ -268,7 +236,7 @@ struct WaitingReader {
 }
 
 /// Decides when to request a chunk and from which peer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ChunkScheduler {
     files: BTreeMap<DownloadId, ScheduledFile>,
     peers: BTreeMap<NodeId, ScheduledPeer>,
@@ -289,15 +257,9 @@ impl ChunkScheduler {
     #[must_use]
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            files: BTreeMap::new(),
-            peers: BTreeMap::new(),
-            readers: BTreeMap::new(),
-            requested_from: BTreeMap::new(),
-            in_flight: 0,
             hedge_budget: HEDGE_BYTES_MAX,
-            queries_due: false,
             rng_state: seed | 1,
-            pacer: DownloadPacer::default(),
+            ..Self::default()
         }
     }
 
@@ -340,9 +302,7 @@ impl ChunkScheduler {
                 };
                 self.add_reader(reader, need, &mut out);
             }
-            SchedulerInput::CancelReader(reader) => {
-                self.readers.remove(&reader);
-            }
+            SchedulerInput::CancelReader(reader) => _ = self.readers.remove(&reader),
             SchedulerInput::Up(peer) => self.on_peer_up(peer, now),
             SchedulerInput::Down(peer) => self.on_peer_down(peer),
             SchedulerInput::Availability { peer, file, held } => {
@@ -360,21 +320,10 @@ impl ChunkScheduler {
                     p.last_active = now;
                 }
             }
-            SchedulerInput::Received {
-                peer,
-                file,
-                chunk,
-                bytes,
-            } => self.on_chunk_stored(file, chunk, Some((peer, bytes)), now, &mut out),
-            SchedulerInput::FoundLocally { file, chunk } => {
-                self.on_chunk_stored(file, chunk, None, now, &mut out);
-            }
-            SchedulerInput::Failed {
-                peer,
-                file,
-                chunk,
-                why,
-            } => self.on_chunk_failed(peer, file, chunk, why, now, &mut out),
+            SchedulerInput::Ended(task, Ok(bytes)) => self.on_received(task, bytes, now, &mut out),
+            SchedulerInput::Ended(task, Err(why)) => self.on_chunk_failed(task, why, now, &mut out),
+            SchedulerInput::FoundLocally { file, chunk } => self.on_stored(file, chunk, &mut out),
+
             SchedulerInput::Tick => self.tick(now, &mut out),
         }
         self.plan(now, &mut out);
@@ -384,12 +333,7 @@ impl ChunkScheduler {
     /// Returns the files of which a peer has yet to send requested chunks.
     #[must_use]
     pub(crate) fn files_requested_from(&self, peer: NodeId) -> BTreeSet<DownloadId> {
-        let requests = self
-            .peers
-            .get(&peer)
-            .into_iter()
-            .flat_map(|it| it.requests.keys());
-        requests.map(|(file, _)| *file).collect()
+        self.tasks_of(peer).iter().map(|it| it.file).collect()
     }
 
     /// Moves the time at which a reader gives up.
@@ -424,12 +368,8 @@ impl ChunkScheduler {
         self.files.remove(&file);
         self.readers.retain(|_, n| n.file != file);
         let all = (file, 0)..=(file, u32::MAX);
-        let asked: Vec<u32> = self
-            .requested_from
-            .range(all)
-            .map(|((_, n), _)| *n)
-            .collect();
-        for chunk in asked {
+        let asked = self.requested_from.range(all).map(|(key, _)| key.1);
+        for chunk in asked.collect::<Vec<_>>() {
             self.cancel_all(file, chunk, out);
         }
     }
@@ -475,16 +415,15 @@ impl ChunkScheduler {
         }
         // Requests on a previous connection are lost.
         self.on_peer_down(peer);
-        let p = self
-            .peers
-            .entry(peer)
-            .or_insert_with(|| ScheduledPeer::new(now));
-        p.on_connected(now);
+        let new = || ScheduledPeer::new(now);
+        self.peers.entry(peer).or_insert_with(new).on_connected(now);
         self.queries_due = true;
     }
 
     fn on_peer_down(&mut self, peer: NodeId) {
-        self.forget_peer_requests(peer);
+        for task in self.tasks_of(peer) {
+            self.forget_request(task);
+        }
         if let Some(p) = self.peers.get_mut(&peer) {
             p.up = false;
         }
@@ -512,48 +451,48 @@ impl ChunkScheduler {
         }
     }
 
-    fn on_chunk_stored(
+    fn on_received(
         &mut self,
-        file: DownloadId,
-        chunk: u32,
-        from: Option<(NodeId, u32)>,
+        task: ChunkTask,
+        bytes: u32,
         now: u64,
         out: &mut Vec<SchedulerOutput>,
     ) {
-        if let Some((peer, bytes)) = from {
-            let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk));
-            self.forget_request(peer, file, chunk);
-            if let Some(p) = self.peers.get_mut(&peer) {
-                p.on_received(len, bytes, now);
-            }
-            self.hedge_budget =
-                (self.hedge_budget + u64::from(bytes) / HEDGE_RATIO).min(HEDGE_BYTES_MAX);
+        let ChunkTask { peer, file, chunk } = task;
+        let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk));
+        self.forget_request(task);
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.on_received(len, bytes, now);
         }
+        if let Some(f) = self.files.get_mut(&file) {
+            f.count_received(chunk, now);
+        }
+        let earned = u64::from(bytes) / HEDGE_RATIO;
+        self.hedge_budget = (self.hedge_budget + earned).min(HEDGE_BYTES_MAX);
+        self.on_stored(file, chunk, out);
+    }
+
+    fn on_stored(&mut self, file: DownloadId, chunk: u32, out: &mut Vec<SchedulerOutput>) {
         self.cancel_all(file, chunk, out);
-        let Some(f) = self.files.get_mut(&file) else {
-            return;
-        };
-        if !f.mark_stored(chunk, from, now) {
-            return;
-        }
-        if f.missing.is_empty() {
-            out.push(SchedulerOutput::Done(file));
-        }
-        if !self.readers.is_empty() {
+        if let Some(f) = self.files.get_mut(&file)
+            && f.mark_stored(chunk)
+        {
+            if f.missing.is_empty() {
+                out.push(SchedulerOutput::Done(file));
+            }
             self.update_readers(out);
         }
     }
 
     fn on_chunk_failed(
         &mut self,
-        peer: NodeId,
-        file: DownloadId,
-        chunk: u32,
+        task: ChunkTask,
         why: ChunkFailure,
         now: u64,
         out: &mut Vec<SchedulerOutput>,
     ) {
-        let was_asked = self.forget_request(peer, file, chunk);
+        let ChunkTask { peer, file, chunk } = task;
+        let was_asked = self.forget_request(task);
         let (Some(p), Some(f)) = (self.peers.get_mut(&peer), self.files.get_mut(&file)) else {
             return;
         };
@@ -574,28 +513,29 @@ impl ChunkScheduler {
         }
     }
 
-    /// Forgets a peer's outstanding requests.
-    fn forget_peer_requests(&mut self, peer: NodeId) {
-        let asked = self.peers.get(&peer).map(|p| p.requests.keys().copied());
-        let asked: Vec<_> = asked.into_iter().flatten().collect();
-        for (file, chunk) in asked {
-            self.forget_request(peer, file, chunk);
-        }
+    /// Returns a peer's outstanding requests.
+    fn tasks_of(&self, peer: NodeId) -> Vec<ChunkTask> {
+        let asked = self.peers.get(&peer).map(|p| p.requests.keys());
+        let to_task = |&(file, chunk): &(DownloadId, u32)| ChunkTask { peer, file, chunk };
+        asked.into_iter().flatten().map(to_task).collect()
+    }
+
+    fn cancel(&mut self, task: ChunkTask, out: &mut Vec<SchedulerOutput>) {
+        self.forget_request(task);
+        out.push(SchedulerOutput::Cancel(task));
     }
 
     fn cancel_peer_requests(&mut self, peer: NodeId, out: &mut Vec<SchedulerOutput>) {
-        let asked = self.peers.get(&peer).map(|p| p.requests.keys().copied());
-        let asked: Vec<_> = asked.into_iter().flatten().collect();
-        for (file, chunk) in asked {
-            self.forget_request(peer, file, chunk);
-            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+        for task in self.tasks_of(peer) {
+            self.cancel(task, out);
         }
     }
 
     /// Forgets a request. Returns whether the request was outstanding.
-    fn forget_request(&mut self, peer: NodeId, file: DownloadId, chunk: u32) -> bool {
+    fn forget_request(&mut self, task: ChunkTask) -> bool {
+        let ChunkTask { peer, file, chunk } = task;
         let p = self.peers.get_mut(&peer);
-        let Some(asked) = p.and_then(|p| p.remove_request(file, chunk)) else {
+        let Some(asked) = p.and_then(|p| p.remove_request(task)) else {
             return false;
         };
         self.in_flight -= u64::from(asked.len);
@@ -614,8 +554,7 @@ impl ChunkScheduler {
     fn cancel_all(&mut self, file: DownloadId, chunk: u32, out: &mut Vec<SchedulerOutput>) {
         let of = self.requested_from.get(&(file, chunk)).cloned();
         for peer in of.unwrap_or_default() {
-            self.forget_request(peer, file, chunk);
-            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+            self.cancel(ChunkTask { peer, file, chunk }, out);
         }
     }
 
@@ -642,30 +581,21 @@ impl ChunkScheduler {
             total: f.total,
             left: f.left,
             rate: f.rate,
-            from: f.from.iter().map(|(p, n)| (*p, *n)).collect(),
             stuck: f.stuck_since.and_then(|_| self.stall_reason(f, now)),
         })
     }
 
     /// Returns statistics for the connected peers.
     #[must_use]
-    pub(crate) fn peer_stats(&self, now: u64) -> Vec<PeerDownloadStats> {
+    pub(crate) fn peer_stats(&self) -> Vec<PeerDownloadStats> {
         let up = self.peers.iter().filter(|(_, p)| p.up);
         up.map(|(peer, p)| PeerDownloadStats {
             peer: *peer,
             rate: p.measured_rate(),
             bytes: p.bytes,
             in_flight: p.in_flight,
-            window: p.window(),
-            lied: p.is_suspended_for_corruption(now),
         })
         .collect()
-    }
-
-    /// Returns the total bytes in flight.
-    #[cfg(test)]
-    pub(crate) fn in_flight(&self) -> u64 {
-        self.in_flight
     }
 }
 

@@ -39,8 +39,6 @@ use crate::storage::chunk::store::ChunkStore;
 /// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
 const FAST_BYTES: u64 = 8 << 20;
 const LOAD_PERIOD: Duration = Duration::from_millis(100);
-/// Chunks looked up in the store per batch.
-const LOOKUP_BATCH: usize = 4096;
 /// Width of the range of stream priorities per request class.
 const BAND: u64 = 1 << 28;
 /// The stream priority between the chunks for which a program waits, and all other chunks.
@@ -68,15 +66,13 @@ struct UploadSlot<'a> {
     limiter: &'a UploadLimiter,
     peer: NodeId,
     ticket: UploadTicket,
-    is_served: bool,
 }
 
 impl Drop for UploadSlot<'_> {
     fn drop(&mut self) {
         let mut waiters = lock(&self.limiter.waiters);
         // A request cancelled after being woken still holds a running slot.
-        let was_called = waiters.waiting.remove(&self.ticket).is_none();
-        if self.is_served || was_called {
+        if waiters.waiting.remove(&self.ticket).is_none() {
             waiters.queue.finish(self.peer);
         } else {
             waiters.queue.withdraw(self.peer, self.ticket);
@@ -115,24 +111,20 @@ impl UploadLimiter {
     async fn acquire(&self, peer: NodeId, class: RequestClass) -> Option<UploadSlot<'_>> {
         let ticket = self.next.fetch_add(1, Ordering::Relaxed);
         let (tell, called) = oneshot::channel();
-        let mut slot = {
+        {
             let mut waiters = lock(&self.waiters);
             if !waiters.queue.enqueue(peer, class, ticket) {
                 return None;
             }
             waiters.waiting.insert(ticket, tell);
-            let slot = UploadSlot {
-                limiter: self,
-                peer,
-                ticket,
-                is_served: false,
-            };
             waiters.wake_ready();
-            slot
+        }
+        let slot = UploadSlot {
+            limiter: self,
+            peer,
+            ticket,
         };
-        called.await.ok()?;
-        slot.is_served = true;
-        Some(slot)
+        called.await.ok().map(|()| slot)
     }
 }
 
@@ -167,7 +159,8 @@ pub(super) async fn serve_availability(
     let work = tokio::task::spawn_blocking(move || {
         let mut out = Vec::new();
         for head in &ask.heads {
-            let held = local_availability(&shared, &ask.volume, &Oid::from(*head));
+            let held = durable_chunks(&shared, &ask.volume, &Oid::from(*head));
+            let held = ChunkAvailability::from_set(held.unwrap_or_default());
             write_availability(&mut out, &held);
         }
         out
@@ -179,62 +172,37 @@ pub(super) async fn serve_availability(
 }
 
 /// Returns the chunks of a file that are durable locally.
-fn local_availability(
-    shared: &TransferContext,
-    volume: &VolumeName,
-    head: &Oid,
-) -> ChunkAvailability {
+fn durable_chunks(shared: &TransferContext, volume: &VolumeName, head: &Oid) -> Option<ChunkSet> {
     let (objs, chunks) = (
-        shared.storage.objects(volume),
-        shared.storage.chunks(volume),
+        shared.storage.objects(volume)?,
+        shared.storage.chunks(volume)?,
     );
-    let (Some(objs), Some(chunks)) = (objs, chunks) else {
-        return ChunkAvailability::Nothing;
-    };
-    let Ok(head) = read_head(&*objs, head) else {
-        return ChunkAvailability::Nothing;
-    };
-    let mut missing = Vec::new();
-    let count = for_each_batch(&*objs, &head, LOOKUP_BATCH, |first, batch| {
+    let (head, mut missing) = (read_head(&*objs, head).ok()?, Vec::new());
+    let count = for_each_batch(&*objs, &head, |first, batch| {
         let number = |n: usize| first + u32::try_from(n).unwrap_or(0);
-        missing.extend(
-            chunks
-                .missing_chunks(batch, batch.len())
-                .into_iter()
-                .map(number),
-        );
-        let all = lock(&shared.unflushed);
-        let Some(u) = all
-            .get(volume)
-            .filter(|u| u.since.is_some() || u.flushing.is_some())
-        else {
-            return;
-        };
-        for (n, p) in batch.iter().enumerate() {
-            let is_flushing = u.flushing.as_ref().is_some_and(|f| f.contains(&p.id));
-            if is_flushing || u.ids.contains(&p.id) {
-                missing.push(number(n));
+        let absent = chunks.missing_chunks(batch, batch.len());
+        missing.extend(absent.into_iter().map(number));
+        if let Some(u) = lock(&shared.unflushed).get(volume)
+            && (u.since.is_some() || u.flushing.is_some())
+        {
+            for (n, p) in batch.iter().enumerate() {
+                let is_flushing = u.flushing.as_ref().is_some_and(|f| f.contains(&p.id));
+                if is_flushing || u.ids.contains(&p.id) {
+                    missing.push(number(n));
+                }
             }
         }
     });
-    let Ok(count) = count else {
-        return ChunkAvailability::Nothing;
-    };
-    let mut pieces = ChunkSet::all(count);
+    let mut held = ChunkSet::all(count.ok()?);
     for n in missing {
-        pieces.remove(n);
+        held.remove(n);
     }
-    ChunkAvailability::from_set(pieces)
+    Some(held)
 }
 
 /// Returns the stream priority: below non-chunk traffic, then by class, then in request order.
 fn priority(class: RequestClass, ticket: UploadTicket) -> i32 {
-    let band = match class {
-        RequestClass::Urgent => 0,
-        RequestClass::Ahead => 1,
-        RequestClass::Background => 2,
-    };
-    let below = 1 + band * BAND + ticket % BAND;
+    let below = 1 + class as u64 * BAND + ticket % BAND;
     i32::try_from(below).map_or(i32::MIN, |n| -n)
 }
 
@@ -254,10 +222,8 @@ pub(super) async fn serve_chunk(
     };
     let chunks = shared.storage.chunks(&ask.volume);
     let find = move || chunks.and_then(|it| Some((read(&it, &id)?, it)));
-    let (found, start) = (
-        tokio::task::spawn_blocking(find).await?,
-        offset.unwrap_or(0) as usize,
-    );
+    let found = tokio::task::spawn_blocking(find).await?;
+    let start = offset.unwrap_or(0) as usize;
     let (head, body, skipped) = match found.filter(|it| start <= it.0.len()) {
         None => (vec![ABSENT], Arc::default(), 0),
         Some((bytes, chunks)) => {
@@ -265,11 +231,8 @@ pub(super) async fn serve_chunk(
             // Only a plain chunk can go on from an offset.
             let bases = if start == 0 { ask.bases() } else { Vec::new() };
             if let Some((used, delta)) = splice(&shared, chunks, bases, &bytes).await? {
-                let head = DeltaHeader {
-                    used,
-                    len: len_of(&delta)?,
-                }
-                .encode();
+                let len = len_of(&delta)?;
+                let head = DeltaHeader { used, len }.encode();
                 ([&[SPLICED], &head[..]].concat(), Arc::new(delta), 0)
             } else if let Some(frame) = compress(&shared, peer, offset, &bytes).await? {
                 let head = len_of(&frame)?.to_le_bytes();
@@ -301,11 +264,10 @@ async fn compress(
         return Ok(None);
     };
     let effort = peers.compression_effort(peer);
-    if shared
+    let is_fast = shared
         .uploads
-        .count_chunk(chunk.len() as u64, Instant::now())
-        && effort == CompressionEffort::Low
-    {
+        .count_chunk(chunk.len() as u64, Instant::now());
+    if is_fast && effort == CompressionEffort::Low {
         return Ok(None);
     }
     let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;

@@ -114,14 +114,9 @@ impl ChunkRequest {
         chunk: ChunkId,
         bases: &[ChunkId],
     ) -> Self {
-        let class = match class {
-            RequestClass::Urgent => 0,
-            RequestClass::Ahead => 1,
-            RequestClass::Background => 2,
-        };
         Self {
             volume,
-            class,
+            class: class as u8,
             name: chunk.0,
             bases: bases.iter().take(BASE_CHUNKS_MAX).map(|id| id.0).collect(),
         }
@@ -263,9 +258,9 @@ pub(crate) fn read_availability(
                 if end > len || end == first {
                     return Err(BAD);
                 }
-                (first..end).for_each(|n| {
+                for n in first..end {
                     chunks.insert(n);
-                });
+                }
             }
         }
         BITS => {
@@ -274,10 +269,8 @@ pub(crate) fn read_availability(
             *bytes = rest;
             for (at, byte) in (0u32..).step_by(8).zip(bits) {
                 for bit in (0..8).filter(|b| byte & (1 << b) != 0) {
-                    if at + bit >= len {
-                        return Err(BAD);
-                    }
-                    chunks.insert(at + bit);
+                    // The set refuses an index beyond the file.
+                    chunks.insert(at + bit).then_some(()).ok_or(BAD)?;
                 }
             }
         }

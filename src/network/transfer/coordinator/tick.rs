@@ -70,22 +70,13 @@ impl TransferCoordinator<'_> {
 
     fn expire_readers(&mut self) {
         let now = Instant::now();
-        let late = self
-            .waiting
-            .iter()
-            .filter(|(_, w)| *lock(&w.fetch.deadline) <= now);
-        let late: Vec<u64> = late.map(|(n, _)| *n).collect();
-        for n in late {
-            let Some(w) = self.waiting.remove(&n) else {
-                continue;
-            };
-            for r in &w.readers {
-                self.readers.remove(r);
-                self.dispatch(SchedulerInput::CancelReader(*r));
+        for read in self.take_reads(|read| *lock(&read.fetch.deadline) <= now) {
+            for reader in &read.readers {
+                self.dispatch(SchedulerInput::CancelReader(*reader));
             }
-            let at = self.now();
-            let stuck = self.scheduler.progress(w.file, at).and_then(|p| p.stuck);
-            refuse(&w.fetch, describe_stall(stuck));
+            let progress = self.scheduler.progress(read.file, self.now());
+            let why = progress.and_then(|it| it.stuck).map(describe_stall);
+            refuse(&read.fetch, why.unwrap_or("the download timed out"));
         }
     }
 
@@ -166,27 +157,21 @@ impl TransferCoordinator<'_> {
                 total: p.total,
                 left: p.left,
                 rate: p.rate,
-                stuck: p.stuck.map(|why| describe_stall(Some(why))),
+                stuck: p.stuck.map(describe_stall),
             });
-            if let Some(why) = p.stuck.filter(|_| self.stuck.contains_key(file)) {
+            if let Some(why) = p.stuck.filter(|_| o.was_stuck).map(describe_stall) {
                 let (volume, head) = &o.entry.name;
-                s.stuck.push(format!(
-                    "volume {volume}, {head}: {}",
-                    describe_stall(Some(why))
-                ));
+                s.stuck.push(format!("volume {volume}, {head}: {why}"));
             }
         }
         let stall = self.stall.observe(causes.into_iter(), now);
         let stall = stall.filter(|_| !self.orders.wanted.is_empty());
-        s.stall = stall.map(|(time, why)| (time, describe_stall(Some(why))));
-        for p in self.scheduler.peer_stats(now) {
-            if p.in_flight > 0 {
-                s.rate += p.rate;
-            }
-            if p.bytes > 0 {
-                let rate = if p.in_flight > 0 { p.rate } else { 0 };
-                s.from.push((p.peer, p.bytes, rate));
-            }
+        s.stall = stall.map(|(time, why)| (time, describe_stall(why)));
+        for p in self.scheduler.peer_stats() {
+            let rate = if p.in_flight > 0 { p.rate } else { 0 };
+            s.rate += rate;
+            s.from
+                .extend((p.bytes > 0).then_some((p.peer, p.bytes, rate)));
         }
         *lock(&self.shared.status) = s;
     }

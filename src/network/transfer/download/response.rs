@@ -99,7 +99,7 @@ async fn read_body(
                 shared
                     .received_bytes
                     .fetch_add(count as u64, Ordering::Relaxed);
-                lock(&shared.alive).insert(of.peer);
+                lock(&shared.alive).insert(of.task.peer);
                 None
             }
             Ok(Err(error)) => Some(error),
@@ -123,7 +123,7 @@ pub(super) async fn read_response(
     (bases, beginning): (&[ChunkRef], Vec<u8>),
     mut answer: RecvStream,
 ) -> Result<ReceivedChunk, ChunkFailure> {
-    let cut = |error: io::Error| interrupted(of.peer, &error);
+    let cut = |error: io::Error| interrupted(of.task.peer, &error);
     let missing_len = (of.chunk.len as usize).saturating_sub(beginning.len());
     let received = match answer.read_u8().await.map_err(cut)? {
         status @ (GIVEN | PACKED) => {
@@ -156,19 +156,15 @@ pub(super) async fn read_response(
             let mut head = [0; DeltaHeader::BYTES];
             answer.read_exact(&mut head).await.map_err(cut)?;
             let head = DeltaHeader::decode(head, bases.len(), of.chunk.len).map_err(|error| {
-                tracing::debug!(peer = %of.peer.short(), %error, "invalid chunk response");
+                tracing::debug!(peer = %of.task.peer.short(), %error, "invalid chunk response");
                 ChunkFailure::Corrupt
             })?;
             let body = (&mut answer, head.len as usize);
-            let splice = read_body(shared, of, body, |_| ChunkRest::default())
-                .await
-                .map_err(cut)?;
+            let splice = read_body(shared, of, body, |_| ChunkRest::default());
+            let splice = splice.await.map_err(cut)?;
             of.entry.delta_bases.record_outcome(true);
-            let used = bases
-                .iter()
-                .enumerate()
-                .filter(|(n, _)| head.used >> n & 1 == 1);
-            let bases = used.map(|(_, base)| *base).collect();
+            let used = (0..bases.len()).filter(|n| head.used >> n & 1 == 1);
+            let bases = used.map(|n| bases[n]).collect();
             ReceivedChunk::Spliced { bases, splice }
         }
         ABSENT => return Err(ChunkFailure::Absent),

@@ -3,6 +3,8 @@
 //! Invariant: every index is below the set's length. A set takes a bit per chunk: about 425 bytes
 //! for 1 GiB, and 425 kB for 1 TiB.
 
+use std::ops::Range;
+
 /// A bitmap of a file's chunk indices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ChunkSet {
@@ -42,12 +44,6 @@ impl ChunkSet {
         self.len
     }
 
-    /// Returns the number of chunks in the set.
-    #[cfg(test)]
-    pub(crate) fn count(&self) -> u32 {
-        self.count
-    }
-
     /// Returns whether the set is empty.
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
@@ -80,14 +76,8 @@ impl ChunkSet {
         if n >= self.len || self.has(n) == to {
             return false;
         }
-        if let Some(w) = self.words.get_mut(n as usize / 64) {
-            *w ^= 1 << (n % 64);
-        }
-        if to {
-            self.count += 1;
-        } else {
-            self.count -= 1;
-        }
+        self.words[n as usize / 64] ^= 1 << (n % 64);
+        self.count = if to { self.count + 1 } else { self.count - 1 };
         true
     }
 
@@ -99,9 +89,7 @@ impl ChunkSet {
         for (at, w) in self.words.iter().enumerate().skip(first) {
             let found = w & mask;
             if found != 0 {
-                return u32::try_from(at * 64)
-                    .ok()
-                    .map(|n| n + found.trailing_zeros());
+                return Some(u32::try_from(at * 64).ok()? + found.trailing_zeros());
             }
             mask = u64::MAX;
         }
@@ -116,6 +104,11 @@ impl ChunkSet {
             at = n.checked_add(1);
             Some(n)
         })
+    }
+
+    /// Iterates in order over the indices within a range.
+    pub(crate) fn iter_in(&self, range: &Range<u32>) -> impl Iterator<Item = u32> {
+        self.iter_from(range.start).take_while(|n| *n < range.end)
     }
 
     /// Iterates over runs of consecutive indices, as (start, length).
@@ -209,7 +202,7 @@ mod tests {
                 }
                 model.retain(|n| *n < len);
             }
-            prop_assert_eq!(set.count() as usize, model.len());
+            prop_assert_eq!(set.count as usize, model.len());
             prop_assert!(set.iter_from(0).eq(model.iter().copied()));
             prop_assert!(set.iter_from(70).eq(model.range(70..).copied()));
             let by_runs: Vec<u32> = set.runs().flat_map(|(n, count)| n..n + count).collect();

@@ -52,7 +52,7 @@ impl Default for PeerAvailability {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ScheduledFile {
     pub(super) lens: Arc<[u32]>,
     /// Whether to download the whole file instead of only the readers' chunks.
@@ -66,8 +66,6 @@ pub(super) struct ScheduledFile {
     holder_counts: Vec<u16>,
     pub(super) total: u64,
     pub(super) left: u64,
-    /// Bytes received per peer.
-    pub(super) from: BTreeMap<NodeId, u64>,
     meter: (u64, u64),
     pub(super) rate: u64,
     pub(super) paused_until: u64,
@@ -83,22 +81,14 @@ impl ScheduledFile {
         let left = missing.iter_from(0).map(len_of).sum();
         let requested = ChunkSet::none(missing.len());
         Self {
+            lens,
             keep,
-            is_paced: false,
             missing,
             requested,
-            holders: BTreeMap::new(),
-            holder_counts: Vec::new(),
             total: left,
             left,
-            from: BTreeMap::new(),
             meter: (now, 0),
-            rate: 0,
-            paused_until: 0,
-            faults: 0,
-            stuck_since: None,
-            stuck_reported: false,
-            lens,
+            ..Self::default()
         }
     }
 
@@ -106,7 +96,7 @@ impl ScheduledFile {
         self.lens.get(chunk as usize).copied().unwrap_or(0)
     }
 
-    fn adjust_holder_counts(&mut self, held: &ChunkAvailability, more: bool) {
+    fn adjust_holder_counts(&mut self, held: &ChunkAvailability, change: i16) {
         let ChunkAvailability::Some(chunks) = held else {
             return;
         };
@@ -115,11 +105,7 @@ impl ScheduledFile {
         }
         for n in chunks.iter_from(0) {
             if let Some(c) = self.holder_counts.get_mut(n as usize) {
-                *c = if more {
-                    c.saturating_add(1)
-                } else {
-                    c.saturating_sub(1)
-                };
+                *c = c.saturating_add_signed(change);
             }
         }
     }
@@ -157,11 +143,9 @@ impl ScheduledFile {
         };
         holder.next = now + holder.pause;
         if !same {
-            let before = std::mem::replace(&mut holder.held, held);
-            self.adjust_holder_counts(&before, false);
-            let after = std::mem::replace(&mut holder.held, ChunkAvailability::Nothing);
-            self.adjust_holder_counts(&after, true);
-            holder.held = after;
+            self.adjust_holder_counts(&holder.held, -1);
+            self.adjust_holder_counts(&held, 1);
+            holder.held = held;
         }
         self.holders.insert(peer, holder);
         took
@@ -181,21 +165,21 @@ impl ScheduledFile {
             return;
         };
         if holder.held.has(chunk) {
-            self.adjust_holder_counts(&holder.held, false);
+            self.adjust_holder_counts(&holder.held, -1);
             let mut left = match std::mem::replace(&mut holder.held, ChunkAvailability::Nothing) {
                 ChunkAvailability::Some(p) => p,
                 _ => ChunkSet::all(self.missing.len()),
             };
             left.remove(chunk);
             holder.held = ChunkAvailability::from_set(left);
-            self.adjust_holder_counts(&holder.held, true);
+            self.adjust_holder_counts(&holder.held, 1);
         }
         self.holders.insert(peer, holder);
     }
 
     pub(super) fn forget_peer(&mut self, peer: NodeId) {
         if let Some(holder) = self.holders.remove(&peer) {
-            self.adjust_holder_counts(&holder.held, false);
+            self.adjust_holder_counts(&holder.held, -1);
         }
     }
 
@@ -217,26 +201,23 @@ impl ScheduledFile {
     }
 
     /// Marks a chunk as stored. Returns whether the chunk was missing.
-    pub(super) fn mark_stored(
-        &mut self,
-        chunk: u32,
-        from: Option<(NodeId, u32)>,
-        now: u64,
-    ) -> bool {
+    pub(super) fn mark_stored(&mut self, chunk: u32) -> bool {
         if !self.missing.remove(chunk) {
             return false;
         }
         self.requested.remove(chunk);
         self.faults = 0;
         (self.stuck_since, self.stuck_reported) = (None, false);
-        let len = u64::from(self.len_of(chunk));
-        self.left = self.left.saturating_sub(len);
-        if let Some((peer, bytes)) = from {
-            *self.from.entry(peer).or_default() += u64::from(bytes);
-            self.meter.1 += len;
+        self.left = self.left.saturating_sub(self.len_of(chunk).into());
+        true
+    }
+
+    /// Counts a chunk from a peer for the rate, unless the chunk has arrived before.
+    pub(super) fn count_received(&mut self, chunk: u32, now: u64) {
+        if self.missing.has(chunk) {
+            self.meter.1 += u64::from(self.len_of(chunk));
             self.update_rate(now);
         }
-        true
     }
 
     pub(super) fn update_rate(&mut self, now: u64) {
@@ -280,11 +261,11 @@ impl ScheduledFile {
                 if best.is_none_or(|(c, _)| common < c) {
                     best = Some((common, chunk));
                 }
-                open = if self.holder_counts.is_empty() {
-                    0
-                } else {
-                    open & (open - 1)
-                };
+                // Without partial holders, all chunks are equally rare.
+                if self.holder_counts.is_empty() {
+                    break;
+                }
+                open &= open - 1;
             }
             if best.is_some_and(|(c, _)| c == 0 || n >= SCAN_WORDS) {
                 break;

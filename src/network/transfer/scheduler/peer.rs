@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{DownloadId, RequestClass};
+use super::{ChunkTask, DownloadId, RequestClass};
 
 /// The initial window, also added to every computed window.
 const WINDOW_BYTES_MIN: u64 = 512 << 10;
@@ -52,7 +52,8 @@ pub(super) struct OutstandingRequest {
     pub(super) due: u64,
 }
 
-#[derive(Debug)]
+/// A peer is usable from [`Self::on_connected`] on.
+#[derive(Debug, Default)]
 pub(super) struct ScheduledPeer {
     pub(super) up: bool,
     pub(super) requests: BTreeMap<(DownloadId, u32), OutstandingRequest>,
@@ -92,28 +93,9 @@ pub(super) struct ScheduledPeer {
 impl ScheduledPeer {
     pub(super) fn new(now: u64) -> Self {
         Self {
-            up: false,
-            requests: BTreeMap::new(),
-            in_flight: 0,
-            urgent_in_flight: 0,
-            next_number: 0,
-            last_active: now,
-            latest_ended: 0,
-            rtt: None,
             round: (now, 0),
-            rates: VecDeque::new(),
             window_sample: (now, 0),
-            probed_window: WINDOW_BYTES_MIN,
-            is_full: false,
-            probe: None,
-            rounds: PROBE_INTERVAL_ROUNDS,
-            failures: 0,
-            absent: 0,
-            corrupt_responses: 0,
-            suspended_until: 0,
-            run: None,
-            is_exhausted: false,
-            bytes: 0,
+            ..Self::default()
         }
     }
 
@@ -121,9 +103,9 @@ impl ScheduledPeer {
         self.up && self.suspended_until <= now
     }
 
-    /// Returns whether the peer is suspended after sending corrupt data.
-    pub(super) fn is_suspended_for_corruption(&self, now: u64) -> bool {
-        self.corrupt_responses > 0 && self.suspended_until > now
+    /// Returns whether the peer could take a request, and has none.
+    pub(super) fn is_idle(&self, now: u64) -> bool {
+        self.is_available(now) && self.requests.is_empty()
     }
 
     /// Returns the best recent rate, in bytes per second.
@@ -184,21 +166,11 @@ impl ScheduledPeer {
     pub(super) fn ahead_of(&self, request: &OutstandingRequest) -> u64 {
         let before =
             |a: &&OutstandingRequest| (a.class, a.number) < (request.class, request.number);
-        self.requests
-            .values()
-            .filter(before)
-            .map(|a| u64::from(a.len))
-            .sum()
+        let ahead = self.requests.values().filter(before);
+        ahead.map(|it| u64::from(it.len)).sum()
     }
 
-    pub(super) fn add_request(
-        &mut self,
-        file: DownloadId,
-        chunk: u32,
-        len: u32,
-        class: RequestClass,
-        now: u64,
-    ) {
+    pub(super) fn add_request(&mut self, task: ChunkTask, len: u32, class: RequestClass, now: u64) {
         if self.requests.is_empty() {
             self.last_active = now;
             self.round = (now, 0);
@@ -218,16 +190,12 @@ impl ScheduledPeer {
         }
         // The window counts as full if a further chunk of the same size would not fit.
         self.is_full |= self.in_flight + u64::from(len) > self.window();
-        self.requests.insert((file, chunk), request);
+        self.requests.insert((task.file, task.chunk), request);
     }
 
     /// Removes an outstanding request, regardless of the outcome.
-    pub(super) fn remove_request(
-        &mut self,
-        file: DownloadId,
-        chunk: u32,
-    ) -> Option<OutstandingRequest> {
-        let request = self.requests.remove(&(file, chunk))?;
+    pub(super) fn remove_request(&mut self, task: ChunkTask) -> Option<OutstandingRequest> {
+        let request = self.requests.remove(&(task.file, task.chunk))?;
         self.in_flight -= u64::from(request.len);
         if request.class == RequestClass::Urgent {
             self.urgent_in_flight -= u64::from(request.len);
@@ -268,7 +236,7 @@ impl ScheduledPeer {
         self.rounds += 1;
         match self.probe {
             // Skip the first round, whose chunks were requested with the old window.
-            Some((_, 0)) => self.probe = self.probe.map(|(before, _)| (before, 1)),
+            Some((before, 0)) => self.probe = Some((before, 1)),
             Some((before, _)) if rate * 100 < before * PROBE_GAIN_PERCENT => {
                 self.probed_window = (self.probed_window / 2).max(WINDOW_BYTES_MIN);
                 (self.probe, self.rounds) = (None, 0);
@@ -301,7 +269,7 @@ impl ScheduledPeer {
         }
         let pause = (BACKOFF_MS << self.failures.min(10)).min(BACKOFF_MS_MAX);
         self.failures += 1;
-        self.suspended_until = self.suspended_until.max(now + pause);
+        self.suspend(now, pause);
         // Earlier measurements no longer apply.
         self.reset_estimates();
     }
@@ -318,7 +286,7 @@ impl ScheduledPeer {
         let pause =
             (CORRUPT_BACKOFF_MS << self.corrupt_responses.min(10)).min(CORRUPT_BACKOFF_MS_MAX);
         self.corrupt_responses += 1;
-        self.suspended_until = self.suspended_until.max(now + pause);
+        self.suspend(now, pause);
     }
 
     /// Suspends the peer without counting a failure.

@@ -1,9 +1,9 @@
 //! Assigns chunk requests to peers, and handles timeouts.
 
-use super::peer::{OutstandingRequest, ScheduledPeer};
+use super::peer::ScheduledPeer;
 use super::{
-    ChunkScheduler, DownloadId, IN_FLIGHT_BYTES_MAX, NodeId, QUERY_FILES_MAX, RequestClass,
-    ScheduledFile, SchedulerOutput, StallReason, URGENT_BYTES_MAX,
+    ChunkScheduler, ChunkTask, DownloadId, IN_FLIGHT_BYTES_MAX, NodeId, QUERY_FILES_MAX,
+    RequestClass, ScheduledFile, SchedulerOutput, StallReason, URGENT_BYTES_MAX,
 };
 use crate::base::timeouts;
 
@@ -81,23 +81,20 @@ impl ChunkScheduler {
             }
         }
         let has_idle_holder = |(file, chunk): (DownloadId, u32)| {
-            let mut idle =
-                (self.peers.iter()).filter(|(_, p)| p.is_available(now) && p.requests.is_empty());
+            let mut idle = self.peers.iter().filter(|(_, p)| p.is_idle(now));
             idle.any(|(peer, _)| self.files.get(&file).is_some_and(|f| f.holds(*peer, chunk)))
         };
-        let late = self.peers.iter().flat_map(|(n, p)| {
+        let late = self.peers.iter().flat_map(|(&peer, p)| {
             let late = p.requests.iter().filter(|(chunk, a)| {
                 // Requests that leave close together may reach the peer in any order.
                 let was_passed_over = a.at + SILENT_MS + 2 * p.rtt_ms() < p.latest_ended;
                 a.due + LATE_MS <= now && (was_passed_over || has_idle_holder(**chunk))
             });
-            late.map(|((file, chunk), _)| (*n, *file, *chunk))
+            late.map(move |(&(file, chunk), _)| ChunkTask { peer, file, chunk })
         });
-        let late: Vec<_> = late.collect();
-        for (peer, file, chunk) in late {
-            self.forget_request(peer, file, chunk);
-            out.push(SchedulerOutput::Cancel { peer, file, chunk });
-            if let Some(p) = self.peers.get_mut(&peer) {
+        for task in late.collect::<Vec<_>>() {
+            self.cancel(task, out);
+            if let Some(p) = self.peers.get_mut(&task.peer) {
                 p.on_failure(now);
             }
         }
@@ -107,14 +104,10 @@ impl ChunkScheduler {
     /// holder.
     fn expedite_queries(&mut self, now: u64) {
         for n in self.readers.values() {
-            let Some(f) = self.files.get_mut(&n.file) else {
-                continue;
-            };
-            let Some(first) = f.missing.next(n.chunks.start) else {
-                continue;
-            };
-            let held = f.holders.values().any(|h| h.held.has(first));
-            if !held {
+            if let Some(f) = self.files.get_mut(&n.file)
+                && let Some(first) = f.missing.next(n.chunks.start)
+                && !f.holders.values().any(|h| h.held.has(first))
+            {
                 for h in f.holders.values_mut() {
                     h.next = h.next.min(now + URGENT_REQUERY_MS);
                 }
@@ -123,16 +116,13 @@ impl ChunkScheduler {
     }
 
     fn query_availability(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
-        for (peer, p) in &self.peers {
-            if !p.is_available(now) {
-                continue;
-            }
+        for (&peer, _) in self.peers.iter().filter(|(_, p)| p.is_available(now)) {
             let mut files = Vec::new();
             for (file, f) in &mut self.files {
                 if f.missing.is_empty() || files.len() == QUERY_FILES_MAX {
                     continue;
                 }
-                let h = f.holders.entry(*peer).or_default();
+                let h = f.holders.entry(peer).or_default();
                 let is_whole = h.held == super::ChunkAvailability::Whole;
                 if !is_whole && h.asked_at.is_none() && h.next <= now {
                     h.asked_at = Some(now);
@@ -140,7 +130,6 @@ impl ChunkScheduler {
                 }
             }
             if !files.is_empty() {
-                let peer = *peer;
                 out.push(SchedulerOutput::QueryAvailability { peer, files });
             }
         }
@@ -154,10 +143,7 @@ impl ChunkScheduler {
             let Some((file, chunks)) = self.urgent_chunks(*reader, now) else {
                 continue;
             };
-            for chunk in chunks {
-                if left == 0 {
-                    break;
-                }
+            for chunk in chunks.into_iter().take(left) {
                 left -= 1;
                 self.expedite(file, chunk, *deadline, now, out);
             }
@@ -167,11 +153,11 @@ impl ChunkScheduler {
                 continue;
             };
             for chunk in chunks {
-                let Some(peer) = self.fastest_peer(file, chunk, RequestClass::Ahead, None, now)
-                else {
+                let class = RequestClass::Ahead;
+                let Some(task) = self.fastest_peer(file, chunk, class, None, now) else {
                     break;
                 };
-                self.request_chunk(peer, file, chunk, RequestClass::Ahead, now, out);
+                self.request_chunk(task, class, now, out);
             }
         }
     }
@@ -179,21 +165,16 @@ impl ChunkScheduler {
     fn urgent_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
         let n = self.readers.get(&reader)?;
         let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
-        let missing = f.missing.iter_from(n.chunks.start);
-        let wanted = missing.take_while(|p| *p < n.chunks.end);
-        Some((n.file, wanted.take(URGENT_CHUNKS).collect()))
+        let wanted = f.missing.iter_in(&n.chunks).take(URGENT_CHUNKS);
+        Some((n.file, wanted.collect()))
     }
 
     /// Returns a reader's unrequested chunks after the urgent chunks.
     fn read_ahead_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
         let n = self.readers.get(&reader)?;
         let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
-        let missing = f.missing.iter_from(n.chunks.start);
-        let rest = missing.take_while(|p| *p < n.chunks.end);
-        let rest = rest.skip(URGENT_CHUNKS).take(AHEAD_CHUNKS);
-        let ahead = f.missing.iter_from(n.ahead.start);
-        let ahead = ahead.take_while(|p| *p < n.ahead.end);
-        let open = rest.chain(ahead).take(AHEAD_CHUNKS);
+        let rest = f.missing.iter_in(&n.chunks).skip(URGENT_CHUNKS);
+        let open = rest.chain(f.missing.iter_in(&n.ahead)).take(AHEAD_CHUNKS);
         Some((n.file, open.filter(|p| f.needs_request(*p)).collect()))
     }
 
@@ -206,18 +187,15 @@ impl ChunkScheduler {
         now: u64,
         out: &mut Vec<SchedulerOutput>,
     ) {
-        let of = self
-            .requested_from
-            .get(&(file, chunk))
-            .cloned()
-            .unwrap_or_default();
-        // Request an unrequested chunk. A chunk already requested from two peers is left alone.
-        let [peer] = of[..] else {
-            if of.is_empty()
-                && let Some(best) = self.fastest_peer(file, chunk, RequestClass::Urgent, None, now)
-            {
-                self.request_chunk(best, file, chunk, RequestClass::Urgent, now, out);
+        let urgent = RequestClass::Urgent;
+        let Some(asked) = self.requested_from.get(&(file, chunk)) else {
+            if let Some(best) = self.fastest_peer(file, chunk, urgent, None, now) {
+                self.request_chunk(best, urgent, now, out);
             }
+            return;
+        };
+        // A chunk that is requested from two peers is left alone.
+        let [peer] = asked[..] else {
             return;
         };
         let Some(p) = self.peers.get(&peer) else {
@@ -226,56 +204,45 @@ impl ChunkScheduler {
         let Some(request) = p.requests.get(&(file, chunk)).copied() else {
             return;
         };
-        if request.class == RequestClass::Urgent {
+        let task = ChunkTask { peer, file, chunk };
+        if request.class == urgent {
             let expected = request.due.saturating_sub(request.at);
             let is_late = now > request.due + expected + SLACK_MS;
             let is_near_deadline = deadline < now + 2 * expected && now > request.due;
             if is_late || is_near_deadline {
-                self.hedge_request(peer, file, chunk, now, out);
+                self.hedge_request(task, now, out);
             }
             return;
         }
-        // The request is queued with a lower priority. Reissue the request as urgent if clearly
-        // faster.
         let ahead = p.ahead_of(&request);
-        let will_take = p.transfer_ms(ahead + u64::from(request.len));
         if ahead == 0 {
             // The peer is already sending the chunk.
             if now > request.due + SLACK_MS {
-                self.hedge_request(peer, file, chunk, now, out);
+                self.hedge_request(task, now, out);
             }
             return;
         }
-        let Some(best) = self.fastest_peer(file, chunk, RequestClass::Urgent, None, now) else {
-            return;
-        };
-        let Some(b) = self.peers.get(&best) else {
-            return;
-        };
-        if 2 * b.expected_ms(request.len, RequestClass::Urgent) + SLACK_MS < will_take {
-            self.forget_request(peer, file, chunk);
-            out.push(SchedulerOutput::Cancel { peer, file, chunk });
-            self.request_chunk(best, file, chunk, RequestClass::Urgent, now, out);
+        // The request is queued with a lower priority. Reissue it as urgent if that is clearly faster.
+        let will_take = p.transfer_ms(ahead + u64::from(request.len));
+        if let Some(best) = self.fastest_peer(file, chunk, urgent, None, now)
+            && 2 * self.peers[&best.peer].expected_ms(request.len, urgent) + SLACK_MS < will_take
+        {
+            self.cancel(task, out);
+            self.request_chunk(best, urgent, now, out);
         }
     }
 
     /// Requests a late chunk from a second peer, within the budget. Unlimited duplicates would
     /// worsen general congestion.
-    fn hedge_request(
-        &mut self,
-        peer: NodeId,
-        file: DownloadId,
-        chunk: u32,
-        now: u64,
-        out: &mut Vec<SchedulerOutput>,
-    ) {
+    fn hedge_request(&mut self, late: ChunkTask, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let ChunkTask { peer, file, chunk } = late;
         let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk)).into();
-        if self.hedge_budget < len {
-            return;
-        }
-        if let Some(other) = self.fastest_peer(file, chunk, RequestClass::Urgent, Some(peer), now) {
+        if self.hedge_budget >= len
+            && let Some(other) =
+                self.fastest_peer(file, chunk, RequestClass::Urgent, Some(peer), now)
+        {
             self.hedge_budget -= len;
-            self.request_chunk(other, file, chunk, RequestClass::Urgent, now, out);
+            self.request_chunk(other, RequestClass::Urgent, now, out);
         }
     }
 
@@ -287,7 +254,7 @@ impl ChunkScheduler {
         class: RequestClass,
         except: Option<NodeId>,
         now: u64,
-    ) -> Option<NodeId> {
+    ) -> Option<ChunkTask> {
         let f = self.files.get(&file)?;
         let len = f.len_of(chunk);
         let most = match class {
@@ -304,35 +271,27 @@ impl ChunkScheduler {
                 && f.holds(**n, chunk)
         });
         let soonest = may.min_by_key(|(_, p)| p.expected_ms(len, class));
-        soonest.map(|(n, _)| *n)
+        soonest.map(|(&peer, _)| ChunkTask { peer, file, chunk })
     }
 
     fn request_chunk(
         &mut self,
-        peer: NodeId,
-        file: DownloadId,
-        chunk: u32,
+        task: ChunkTask,
         class: RequestClass,
         now: u64,
         out: &mut Vec<SchedulerOutput>,
     ) {
+        let ChunkTask { peer, file, chunk } = task;
         let (Some(p), Some(f)) = (self.peers.get_mut(&peer), self.files.get_mut(&file)) else {
             return;
         };
         let len = f.len_of(chunk);
-        p.add_request(file, chunk, len, class, now);
+        p.add_request(task, len, class, now);
         f.requested.insert(chunk);
         self.in_flight += u64::from(len);
-        self.requested_from
-            .entry((file, chunk))
-            .or_default()
-            .push(peer);
-        out.push(SchedulerOutput::Request {
-            peer,
-            file,
-            chunk,
-            class,
-        });
+        let asked = self.requested_from.entry((file, chunk)).or_default();
+        asked.push(peer);
+        out.push(SchedulerOutput::Request(task, class));
     }
 
     /// Fills the peers' windows with background requests, round-robin.
@@ -346,17 +305,17 @@ impl ChunkScheduler {
         }
         while !peers.is_empty() {
             peers.retain(|peer| {
-                let Some((file, chunk)) = self.next_background_chunk(*peer, now) else {
+                let Some(task) = self.next_background_chunk(*peer, now) else {
                     return false;
                 };
-                self.request_chunk(*peer, file, chunk, RequestClass::Background, now, out);
+                self.request_chunk(task, RequestClass::Background, now, out);
                 true
             });
         }
     }
 
     /// Returns the next background chunk for a peer, if the window has capacity.
-    fn next_background_chunk(&mut self, peer: NodeId, now: u64) -> Option<(DownloadId, u32)> {
+    fn next_background_chunk(&mut self, peer: NodeId, now: u64) -> Option<ChunkTask> {
         let random = self.next_random();
         let is_open = self.pacer.is_open();
         let is_due =
@@ -389,64 +348,50 @@ impl ChunkScheduler {
         if self.files.get(&file)?.is_paced {
             self.pacer.spend(len);
         }
-        Some((file, chunk))
+        Some(ChunkTask { peer, file, chunk })
     }
 
     /// Moves requests queued at slow peers to idle peers, to speed up the end of a download. A
     /// chunk in transmission moves only if the transfer has stalled.
     fn steal(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
-        let idle = |p: &ScheduledPeer| p.is_available(now) && p.requests.is_empty();
-        let all = self.peers.iter().filter(|(_, p)| idle(p)).map(|(n, _)| *n);
-        let idle: Vec<NodeId> = all.collect();
-        for thief in idle {
-            let Some((peer, file, chunk)) = self.find_request_to_steal(thief, now) else {
-                continue;
-            };
-            self.forget_request(peer, file, chunk);
-            out.push(SchedulerOutput::Cancel { peer, file, chunk });
-            self.request_chunk(thief, file, chunk, RequestClass::Background, now, out);
+        let idle = self.peers.iter().filter(|(_, p)| p.is_idle(now));
+        for peer in idle.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+            if let Some(slow) = self.find_request_to_steal(peer, now) {
+                self.cancel(slow, out);
+                let task = ChunkTask { peer, ..slow };
+                self.request_chunk(task, RequestClass::Background, now, out);
+            }
         }
     }
 
-    fn find_request_to_steal(&self, thief: NodeId, now: u64) -> Option<(NodeId, DownloadId, u32)> {
+    fn find_request_to_steal(&self, thief: NodeId, now: u64) -> Option<ChunkTask> {
         let t = self.peers.get(&thief)?;
-        let mut best: Option<(u64, (NodeId, DownloadId, u32))> = None;
-        for (peer, p) in self.peers.iter().filter(|(n, _)| **n != thief) {
+        let mut best: Option<(u64, ChunkTask)> = None;
+        for (&peer, p) in self.peers.iter().filter(|(n, _)| **n != thief) {
             let last = p.requests.iter().max_by_key(|(_, a)| (a.class, a.number));
             let last = last.filter(|(_, a)| a.class == RequestClass::Background);
-            let Some(((file, chunk), request)) = last else {
+            let Some((&(file, chunk), request)) = last else {
                 continue;
             };
             let first = p.requests.values().map(|a| (a.class, a.number)).min();
             let is_sent_now = first == Some((request.class, request.number));
             let is_stalled = p.last_active + STEAL_MS < now && request.due + STEAL_MS < now;
-            if is_sent_now && !is_stalled {
+            let asked = self.requested_from.get(&(file, chunk)).map_or(0, Vec::len);
+            let can = self.files.get(&file).is_some_and(|f| f.holds(thief, chunk));
+            if (is_sent_now && !is_stalled) || asked != 1 || !can {
                 continue;
             }
-            let is_asked_once = self
-                .requested_from
-                .get(&(*file, *chunk))
-                .is_some_and(|of| of.len() == 1);
-            let can = self.files.get(file).is_some_and(|f| f.holds(thief, *chunk));
-            if !is_asked_once || !can {
-                continue;
-            }
-            let current_ms = self.remaining_ms(p, request, now);
+            let queued_ms = p.transfer_ms(p.ahead_of(request) + u64::from(request.len));
+            // A request that is overdue is expected to take that much longer again.
+            let current_ms = queued_ms + now.saturating_sub(request.due);
             let thief_ms = t.expected_ms(request.len, RequestClass::Background);
             if current_ms > 2 * thief_ms + STEAL_MS
                 && best.is_none_or(|(most, _)| current_ms > most)
             {
-                best = Some((current_ms, (*peer, *file, *chunk)));
+                best = Some((current_ms, ChunkTask { peer, file, chunk }));
             }
         }
         best.map(|(_, what)| what)
-    }
-
-    /// Estimates a request's remaining time: the expected transfer time plus the time overdue.
-    #[expect(clippy::unused_self, reason = "reads as a question to the plan")]
-    fn remaining_ms(&self, p: &ScheduledPeer, request: &OutstandingRequest, now: u64) -> u64 {
-        let late = now.saturating_sub(request.due);
-        p.transfer_ms(p.ahead_of(request) + u64::from(request.len)) + late
     }
 
     fn report_stalls(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {

@@ -5,7 +5,7 @@
 //! served in arrival order. A busy peer delays the remaining peers by at most its turn. The module
 //! runs no threads.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::RequestClass;
 use crate::base::id::NodeId;
@@ -17,24 +17,14 @@ pub(crate) const SERVED_PER_PEER_MAX: usize = 4;
 /// Maximum number of queued requests per peer. Exceeds a peer's limit on outstanding requests.
 pub(crate) const QUEUED_PER_PEER_MAX: usize = 128;
 
-/// A caller-assigned request number.
+/// A caller-assigned request number, which grows in the order of arrival.
 pub(crate) type UploadTicket = u64;
 
 #[derive(Debug, Default)]
 struct PeerUploadQueue {
-    waiting: BTreeMap<RequestClass, VecDeque<UploadTicket>>,
+    /// In the order of service.
+    waiting: BTreeSet<(RequestClass, UploadTicket)>,
     served: usize,
-}
-
-impl PeerUploadQueue {
-    fn first(&self) -> Option<RequestClass> {
-        let there = |(_, q): &(&RequestClass, &VecDeque<UploadTicket>)| !q.is_empty();
-        self.waiting.iter().find(there).map(|(c, _)| *c)
-    }
-
-    fn len(&self) -> usize {
-        self.waiting.values().map(VecDeque::len).sum()
-    }
 }
 
 /// A fair priority queue of chunk requests.
@@ -55,19 +45,13 @@ impl UploadQueue {
         ticket: UploadTicket,
     ) -> bool {
         let queue = self.peers.entry(peer).or_default();
-        if queue.len() >= QUEUED_PER_PEER_MAX {
-            return false;
-        }
-        queue.waiting.entry(class).or_default().push_back(ticket);
-        true
+        queue.waiting.len() < QUEUED_PER_PEER_MAX && queue.waiting.insert((class, ticket))
     }
 
     /// Removes a queued request.
     pub(crate) fn withdraw(&mut self, peer: NodeId, ticket: UploadTicket) {
         if let Some(queue) = self.peers.get_mut(&peer) {
-            for q in queue.waiting.values_mut() {
-                q.retain(|t| *t != ticket);
-            }
+            queue.waiting.retain(|it| it.1 != ticket);
         }
         self.remove_if_idle(peer);
     }
@@ -90,7 +74,7 @@ impl UploadQueue {
     }
 
     fn remove_if_idle(&mut self, peer: NodeId) {
-        let idle = |l: &PeerUploadQueue| l.served == 0 && l.len() == 0;
+        let idle = |l: &PeerUploadQueue| l.served == 0 && l.waiting.is_empty();
         if self.peers.get(&peer).is_some_and(idle) {
             self.peers.remove(&peer);
         }
@@ -104,14 +88,13 @@ impl UploadQueue {
         let eligible = self
             .peers
             .iter()
-            .filter(|(_, l)| l.served < SERVED_PER_PEER_MAX);
-        let last = self.last;
+            .filter(|(_, it)| it.served < SERVED_PER_PEER_MAX);
         // Pick the most urgent class, and break ties by round-robin order.
-        let (class, _, peer) = eligible
-            .filter_map(|(n, l)| Some((l.first()?, Some(*n) <= last, *n)))
+        let (.., peer) = eligible
+            .filter_map(|(n, it)| Some((it.waiting.first()?.0, Some(*n) <= self.last, *n)))
             .min()?;
         let queue = self.peers.get_mut(&peer)?;
-        let ticket = queue.waiting.get_mut(&class)?.pop_front()?;
+        let (_, ticket) = queue.waiting.pop_first()?;
         queue.served += 1;
         self.served += 1;
         self.last = Some(peer);

@@ -4,7 +4,8 @@ use super::world::{UploadBehavior, id};
 use super::*;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::network::transfer::scheduler::{
-    ChunkScheduler, QUERY_FILES_MAX, READERS_MAX, SchedulerInput, SchedulerOutput, StallReason,
+    ChunkScheduler, ChunkTask, QUERY_FILES_MAX, READERS_MAX, SchedulerInput, SchedulerOutput,
+    StallReason,
 };
 
 const RATE: u64 = 10_000;
@@ -152,7 +153,7 @@ fn state_and_requests_are_bounded() {
                 SchedulerOutput::QueryAvailability { files, .. } => {
                     assert!(files.len() <= QUERY_FILES_MAX);
                 }
-                SchedulerOutput::Request { .. } => asked += 1,
+                SchedulerOutput::Request(..) => asked += 1,
                 _ => {}
             }
         }
@@ -184,12 +185,12 @@ fn state_and_requests_are_bounded() {
     }
     let most = crate::network::transfer::scheduler::IN_FLIGHT_BYTES_MAX
         + crate::network::transfer::scheduler::URGENT_BYTES_MAX;
-    assert!(s.in_flight() <= most && asked > 0);
+    assert!(s.in_flight <= most && asked > 0);
     // Dropping the files clears the requests.
     for file in 0..300 {
         s.handle(SchedulerInput::Drop(file), 4);
     }
-    assert_eq!(s.in_flight(), 0);
+    assert_eq!(s.in_flight, 0);
 }
 
 #[test]
@@ -198,12 +199,14 @@ fn invalid_inputs_are_ignored() {
     let mut s = ChunkScheduler::new(1);
     let (peer, file) = (id(1), 5);
     for input in [
-        SchedulerInput::Received {
-            peer,
-            file,
-            chunk: 9,
-            bytes: 1,
-        },
+        SchedulerInput::Ended(
+            ChunkTask {
+                peer,
+                file,
+                chunk: 9,
+            },
+            Ok(1),
+        ),
         SchedulerInput::Availability {
             peer,
             file,
@@ -229,12 +232,14 @@ fn invalid_inputs_are_ignored() {
             file,
             held: ChunkAvailability::Some(ChunkSet::all(70)),
         },
-        SchedulerInput::Received {
-            peer,
-            file,
-            chunk: u32::MAX,
-            bytes: u32::MAX,
-        },
+        SchedulerInput::Ended(
+            ChunkTask {
+                peer,
+                file,
+                chunk: u32::MAX,
+            },
+            Ok(u32::MAX),
+        ),
         SchedulerInput::FoundLocally { file, chunk: 3 },
         SchedulerInput::Need {
             reader: 1,
@@ -270,7 +275,7 @@ fn invalid_inputs_are_ignored() {
     );
     assert_eq!(
         all.iter()
-            .filter(|o| matches!(o, SchedulerOutput::Request { .. }))
+            .filter(|o| matches!(o, SchedulerOutput::Request(..)))
             .count(),
         3
     );
@@ -295,26 +300,21 @@ fn progress_distinguishes_wire_bytes_from_chunk_bytes() {
     let held = ChunkAvailability::Whole;
     let out = s.handle(SchedulerInput::Availability { peer, file, held }, 10);
     let asked = out.iter().find_map(|o| match o {
-        SchedulerOutput::Request { chunk, .. } => Some(*chunk),
+        SchedulerOutput::Request(ChunkTask { chunk, .. }, _) => Some(*chunk),
         _ => None,
     });
     let chunk = asked.unwrap();
-    let under_way = s.in_flight();
+    let under_way = s.in_flight;
     let bytes = 4120;
-    let came = SchedulerInput::Received {
-        peer,
-        file,
-        chunk,
-        bytes,
-    };
+    let came = SchedulerInput::Ended(ChunkTask { peer, file, chunk }, Ok(bytes));
     s.handle(came, 2000);
     let p = s.progress(file, 2000).unwrap();
     assert_eq!((p.total, p.left), (900_000, 600_000));
-    assert_eq!(p.from, [(peer, 4120)]);
-    assert_eq!(s.peer_stats(2000)[0].bytes, 4120);
+
+    assert_eq!(s.peer_stats()[0].bytes, 4120);
     // Rates and windows count full chunk lengths.
     assert_eq!(p.rate, 150_000);
-    assert!(under_way.is_multiple_of(300_000) && s.in_flight().is_multiple_of(300_000));
+    assert!(under_way.is_multiple_of(300_000) && s.in_flight.is_multiple_of(300_000));
 }
 
 /// Lets a slow peer, the only holder, finish a chunk every 20 s for five minutes. `pick` selects
@@ -336,8 +336,8 @@ fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
     for second in 1..=300 {
         for output in out.drain(..) {
             match output {
-                SchedulerOutput::Request { chunk, .. } => outstanding.push(chunk),
-                SchedulerOutput::Cancel { chunk, .. } => {
+                SchedulerOutput::Request(ChunkTask { chunk, .. }, _) => outstanding.push(chunk),
+                SchedulerOutput::Cancel(ChunkTask { chunk, .. }) => {
                     outstanding.retain(|it| *it != chunk);
                     cancelled.push(chunk);
                 }
@@ -348,12 +348,14 @@ fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
         let now = second * 1000;
         out.extend(s.handle(SchedulerInput::Alive(peer), now));
         if second % 20 == 0 {
-            let received = SchedulerInput::Received {
-                peer,
-                file,
-                chunk: outstanding.remove(pick(second / 20)),
-                bytes: 250_000,
-            };
+            let received = SchedulerInput::Ended(
+                ChunkTask {
+                    peer,
+                    file,
+                    chunk: outstanding.remove(pick(second / 20)),
+                },
+                Ok(250_000),
+            );
             out.extend(s.handle(received, now));
         }
         out.extend(s.handle(SchedulerInput::Tick, now));

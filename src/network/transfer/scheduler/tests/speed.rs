@@ -166,6 +166,7 @@ fn rarest_chunks_are_requested_first() {
     // A few chunks are requested before every peer has reported availability.
     w.run(5 * SECOND);
     let here = &w.nodes[n].store[&file];
-    assert!(here.count() < 100, "{} are here", here.count());
+    let count = here.iter_from(0).count();
+    assert!(count < 100, "{count} are here");
     assert!(rare.iter().all(|r| here.has(*r)), "the rarest are not");
 }

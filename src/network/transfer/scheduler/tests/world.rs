@@ -14,8 +14,8 @@ use crate::base::id::NodeId;
 use crate::network::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::network::transfer::scheduler::upload_queue::UploadTicket;
 use crate::network::transfer::scheduler::{
-    ChunkFailure, ChunkScheduler, DownloadId, READERS_MAX, ReaderId, RequestClass, SchedulerInput,
-    StallReason,
+    ChunkFailure, ChunkScheduler, ChunkTask, DownloadId, READERS_MAX, ReaderId, RequestClass,
+    SchedulerInput, StallReason,
 };
 
 const TICK_US: u64 = 50_000;
@@ -407,8 +407,8 @@ impl SchedulerSim {
         match e.kind {
             SchedulerSimEventKind::Tick => {
                 self.dispatch(n, SchedulerInput::Tick);
-                let window = self.nodes[n].scheduler.peer_stats(self.now / 1000);
-                let most = window.iter().map(|p| p.window).max().unwrap_or(0);
+                let up = self.nodes[n].scheduler.peers.values().filter(|p| p.up);
+                let most = up.map(|p| p.window()).max().unwrap_or(0);
                 self.nodes[n].stats.window_max = self.nodes[n].stats.window_max.max(most);
                 self.push(
                     self.now + TICK_US,
@@ -552,12 +552,7 @@ impl SchedulerSim {
         let peer = id(from);
         self.dispatch(
             n,
-            SchedulerInput::Failed {
-                peer,
-                file,
-                chunk,
-                why,
-            },
+            SchedulerInput::Ended(ChunkTask { peer, file, chunk }, Err(why)),
         );
     }
 
@@ -588,12 +583,14 @@ impl SchedulerSim {
         }
         self.dispatch(
             n,
-            SchedulerInput::Received {
-                peer: id(from),
-                file,
-                chunk,
-                bytes: u32::try_from(len).unwrap(),
-            },
+            SchedulerInput::Ended(
+                ChunkTask {
+                    peer: id(from),
+                    file,
+                    chunk,
+                },
+                Ok(u32::try_from(len).unwrap()),
+            ),
         );
     }
 

@@ -3,7 +3,8 @@
 use super::{SchedulerSim, SchedulerSimEventKind, index};
 use crate::network::transfer::scheduler::chunk_set::ChunkSet;
 use crate::network::transfer::scheduler::{
-    IN_FLIGHT_BYTES_MAX, RequestClass, SchedulerInput, SchedulerOutput, URGENT_BYTES_MAX, peer,
+    ChunkTask, IN_FLIGHT_BYTES_MAX, RequestClass, SchedulerInput, SchedulerOutput,
+    URGENT_BYTES_MAX, peer,
 };
 
 impl SchedulerSim {
@@ -14,7 +15,7 @@ impl SchedulerSim {
         let now = self.now / 1000;
         let outputs = self.nodes[n].scheduler.handle(input, now);
         let node = &mut self.nodes[n];
-        let under_way = node.scheduler.in_flight();
+        let under_way = node.scheduler.in_flight;
         assert!(
             under_way <= IN_FLIGHT_BYTES_MAX + URGENT_BYTES_MAX,
             "{under_way} under way"
@@ -42,12 +43,14 @@ impl SchedulerSim {
                     SchedulerSimEventKind::Question(files),
                 );
             }
-            SchedulerOutput::Request {
-                peer,
-                file,
-                chunk: piece,
+            SchedulerOutput::Request(
+                ChunkTask {
+                    peer,
+                    file,
+                    chunk: piece,
+                },
                 class,
-            } => {
+            ) => {
                 let (conn, up) = self.conn(n, index(peer));
                 assert!(up, "request to a disconnected peer");
                 let node = &mut self.nodes[n];
@@ -71,11 +74,11 @@ impl SchedulerSim {
                     SchedulerSimEventKind::AskFor(file, piece, class as u8),
                 );
             }
-            SchedulerOutput::Cancel {
+            SchedulerOutput::Cancel(ChunkTask {
                 peer,
                 file,
                 chunk: piece,
-            } => {
+            }) => {
                 let (conn, up) = self.conn(n, index(peer));
                 self.nodes[n].stats.cancels += 1;
                 if let Some(of) = self.nodes[n].asked.get_mut(&(file, piece)) {
