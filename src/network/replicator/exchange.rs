@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, Oid};
 use crate::model::record::cache::TrieCache;
 use crate::model::record::commit;
-use crate::model::record::commit::{RecordCommit, has_seen};
+use crate::model::record::commit::has_seen;
 use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::{RecordError, RecordStore};
 use crate::network::replicator::HeadAnnouncement;
@@ -60,37 +60,21 @@ pub fn verify_heads(
 ) -> Result<VerifiedHeads, ExchangeError> {
     let mut out = VerifiedHeads::default();
     for head in heads {
-        let c = match commit::decode(objs, &head.id) {
-            Ok(c) => c,
+        let signed = (head.node, head.branch, head.seq);
+        match commit::decode(objs, &head.id) {
+            Ok(c) if (c.head.node, c.head.stamp.branch, c.head.stamp.seq) == signed => {
+                let values = c.state.ref_values(RecordStore::new(objs, cache));
+                out.roots.extend(values.map_err(ExchangeError::Refs)?);
+                out.roots.push(head.id);
+                out.valid.push(head.id);
+            }
             Err(e @ RecordError::Objects(ObjectError::Missing(_) | ObjectError::Store { .. })) => {
                 return Err(ExchangeError::Commit(e));
             }
-            Err(_) => {
-                out.refuted.push((*head).clone());
-                continue;
-            }
-        };
-        let same = c.head.node == head.node
-            && c.head.stamp.branch == head.branch
-            && c.head.stamp.seq == head.seq;
-        if !same {
-            out.refuted.push((*head).clone());
-            continue;
+            _ => out.refuted.push((*head).clone()),
         }
-        out.roots.extend(ref_values(objs, cache, &c)?);
-        out.roots.push(head.id);
-        out.valid.push(head.id);
     }
     Ok(out)
-}
-
-fn ref_values(
-    objs: &dyn ObjectStore,
-    cache: &TrieCache,
-    c: &RecordCommit,
-) -> Result<Vec<Oid>, ExchangeError> {
-    let values = c.state.ref_values(RecordStore::new(objs, cache));
-    values.map_err(ExchangeError::Refs)
 }
 
 /// Verifies that a small pack and `held` together complete the closure of `heads`. Returns the
@@ -157,9 +141,8 @@ impl HaveSet {
     /// when two commits share a dot, or a head overstates its history.
     #[must_use]
     pub fn without_seen(&self) -> Option<Self> {
-        let heads = || self.heads.clone();
         (!self.seen.is_empty()).then(|| Self {
-            heads: heads(),
+            heads: self.heads.clone(),
             seen: Vec::new(),
         })
     }
@@ -195,12 +178,8 @@ fn common_ancestors(
         };
         // The requester lacks a wanted commit, regardless of the commit's dot.
         if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
-            out.extend(
-                removals
-                    .stand_in(c.head.stamp.dot())
-                    .is_none()
-                    .then_some(id),
-            );
+            let is_before_cut = removals.stand_in(c.head.stamp.dot()).is_some();
+            out.extend((!is_before_cut).then_some(id));
         } else {
             todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
         }
@@ -215,24 +194,9 @@ pub fn filter_present(held: &dyn ObjectStore, want: &[Oid]) -> Vec<Oid> {
     want.iter().filter(here).copied().collect()
 }
 
-/// Writes a pack of the closure of `want`, minus the objects covered by `have`. Every wanted commit
-/// must be local. Returns the object count, close to the minimum even for diverged histories.
-///
-/// # Errors
-/// Fails on errors of the store or the writer.
-pub fn send_missing(
-    held: &dyn ObjectStore,
-    cache: &TrieCache,
-    want: &[Oid],
-    have: &HaveSet,
-    to: &mut dyn std::io::Write,
-) -> Result<u32, IncomingError> {
-    let objects = list_missing(held, cache, want, have, &|_| false)?;
-    incoming::send_listed(held, &objects.ids, to)
-}
-
-/// Lists the objects that [`send_missing`] sends, without the blobs for which `is_withheld` returns
-/// true.
+/// Lists the closure of `want`, without the objects that `have` covers and the blobs for which
+/// `is_withheld` returns true. Every wanted commit must be local. The list is close to the minimum even
+/// for diverged histories.
 ///
 /// # Errors
 /// Fails on errors of the store.
@@ -244,14 +208,10 @@ pub fn list_missing(
     is_withheld: &dyn Fn(&Oid) -> bool,
 ) -> Result<MissingObjects, IncomingError> {
     let with_refs = |ids: &[Oid]| -> Vec<Oid> {
-        let here = filter_present(held, ids);
-        let values = here.iter().flat_map(|id| {
-            let c = commit::decode(held, id).map_err(ExchangeError::Commit);
-            let values = c.and_then(|c| ref_values(held, cache, &c));
-            values.unwrap_or_default()
-        });
-        let values: Vec<Oid> = values.collect();
-        ids.iter().copied().chain(values).collect()
+        let here = filter_present(held, ids).into_iter();
+        let commits = here.filter_map(|id| commit::decode(held, &id).ok());
+        let values = commits.filter_map(|c| c.state.ref_values(RecordStore::new(held, cache)).ok());
+        ids.iter().copied().chain(values.flatten()).collect()
     };
     let mut bases: Vec<Oid> = have.heads.iter().map(|h| Oid::from(*h)).collect();
     let states = want

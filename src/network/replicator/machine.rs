@@ -252,13 +252,11 @@ impl ReplicationMachine {
             }
             ReplicationEvent::Up(peer) => {
                 self.connected.insert(peer);
-                self.volumes
-                    .values_mut()
-                    .for_each(|v| v.clear_backoff(peer));
+                for volume in self.volumes.values_mut() {
+                    volume.clear_backoff(peer);
+                }
             }
-            ReplicationEvent::Down(peer) => {
-                self.connected.remove(&peer);
-            }
+            ReplicationEvent::Down(peer) => _ = self.connected.remove(&peer),
             ReplicationEvent::Alive(name) => self.volume(&name).record_progress(now),
             ReplicationEvent::Fetched {
                 fetch,
@@ -335,29 +333,25 @@ impl ReplicationMachine {
     /// local gossip may be hidden by a second machine with the same key. Includes remote heads,
     /// because the author may have reached only the local node.
     fn reannounce(&mut self, shown: &[VolumeFrontier], now: u64) -> Vec<ReplicationEffect> {
-        let heads = shown
-            .iter()
-            .flat_map(|f| f.heads.iter().map(move |(_, id)| (f, *id)));
-        let heads: Vec<(&VolumeFrontier, Oid)> = heads.collect();
-        let ids: BTreeSet<Oid> = heads.iter().map(|(_, id)| *id).collect();
+        let heads = || {
+            shown
+                .iter()
+                .flat_map(|f| f.heads.iter().map(move |(_, id)| (f, *id)))
+        };
+        let ids: BTreeSet<Oid> = heads().map(|(_, id)| id).collect();
         self.propagation.retain(|id, _| ids.contains(id));
         let enough = self.connected.len().min(CONFIRMATIONS);
         let mut out = Vec::new();
-        for (f, id) in heads {
-            let propagation = self
-                .propagation
-                .entry(id)
-                .or_insert_with(|| HeadPropagation {
-                    confirmed_by: BTreeSet::new(),
-                    next_repeat: (now + REPEAT_MS, REPEAT_MS),
-                });
-            let (at, pause) = propagation.next_repeat;
+        for (f, id) in heads() {
+            let fresh = HeadPropagation {
+                confirmed_by: BTreeSet::new(),
+                next_repeat: (now + REPEAT_MS, REPEAT_MS),
+            };
+            let propagation = self.propagation.entry(id).or_insert(fresh);
+            let ((at, pause), volume) = (propagation.next_repeat, self.volumes.get(&f.volume));
             if propagation.confirmed_by.len() < enough
                 && now >= at
-                && let Some(head) = self
-                    .volumes
-                    .get(&f.volume)
-                    .and_then(|v| v.announcement(&id))
+                && let Some(head) = volume.and_then(|it| it.announcement(&id))
             {
                 let pause = (2 * pause).min(REPEAT_MS_MAX);
                 propagation.next_repeat = (now + pause, pause);

@@ -173,10 +173,8 @@ impl SendPlan {
             Some(known) => drop(pending.drain(..known.len())),
             None => start.bytes = 0,
         }
-        let (plan, rest) = (
-            self.digest,
-            self.record_bytes.iter().skip(start.records as usize),
-        );
+        let plan = self.digest;
+        let rest = self.record_bytes.iter().skip(start.records as usize);
         let bytes_left = rest.sum::<u64>().saturating_sub(start.bytes);
         StreamHeader {
             plan,
@@ -195,11 +193,8 @@ impl SendPlan {
                 while !rest.is_empty() {
                     // The last piece of a record is not worth a frame of its own.
                     let len = current.frame_bytes();
-                    let (frame, behind) = rest.split_at(if rest.len() < 2 * len {
-                        rest.len()
-                    } else {
-                        len
-                    });
+                    let is_last = rest.len() < 2 * len;
+                    let (frame, behind) = rest.split_at(if is_last { rest.len() } else { len });
                     to.write_all(&current.compress(frame)?)?;
                     (rest, current) = (behind, effort());
                 }
@@ -240,10 +235,8 @@ pub fn receive(
     progress.expect_bytes(header.bytes_left);
     let begun_record = spool.continue_at(header).map_err(disk)?;
     let from = BufReader::with_capacity(BUFFER_BYTES, from);
-    let mut arriving = spool.record(
-        compression::decompress_stream(from).map_err(disk)?,
-        progress,
-    );
+    let from = compression::decompress_stream(from).map_err(disk)?;
+    let mut arriving = spool.record(from, progress);
     let mut records = BufReader::with_capacity(BUFFER_BYTES, begun_record.chain(&mut arriving));
     // Decoding all records again after each interruption could take longer than the link is up.
     let outcome = match header.start == StreamPosition::default() {
@@ -257,12 +250,9 @@ pub fn receive(
         (Ok(Some(pack)), _) => Ok(pack),
         (Ok(None), _) => {
             let mut all = BufReader::with_capacity(BUFFER_BYTES, spool.read_all().map_err(disk)?);
-            Ok(quarantine(
-                repo,
-                header.count,
-                &mut all,
-                &PackProgress::default(),
-            )?)
+            // The objects have been counted on their arrival.
+            let uncounted = PackProgress::default();
+            Ok(quarantine(repo, header.count, &mut all, &uncounted)?)
         }
         (Err(IncomingError::Io(error)), true) => Err(StreamError::Interrupted(error)),
         (Err(error), _) => Err(error.into()),

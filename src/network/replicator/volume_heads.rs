@@ -96,10 +96,8 @@ impl VolumeReplicationState {
                 && self.announcements.get(&head.branch) != Some(head);
         }
         let of_branch = self.wanted.get(&(head.node, head.branch));
-        match of_branch.and_then(|all| all.iter().find(|w| w.head == *head)) {
-            Some(w) => !w.reported_by.contains(&from),
-            None => true,
-        }
+        let wanted = of_branch.and_then(|all| all.iter().find(|w| w.head == *head));
+        wanted.is_none_or(|w| !w.reported_by.contains(&from))
     }
 
     /// Records a local commit, which descends from every earlier head.
@@ -174,7 +172,7 @@ impl VolumeReplicationState {
         let current = self
             .announcements
             .values()
-            .filter(|n| self.is_current_head(n));
+            .filter(|it| self.is_current_head(it));
         let heads: Vec<HeadAnnouncement> = current.take(GOSSIPED_HEADS_MAX).cloned().collect();
         if heads == self.gossiped || heads.is_empty() {
             return None;
@@ -253,20 +251,14 @@ fn choose_peer(
     }
     let rested = |p: &&NodeId| v.failed.get(p).is_none_or(|(_, at)| *at <= now);
     let score = |p: &NodeId| {
-        let tellers = v
-            .wanted_heads()
-            .filter(|w| w.reported_by.contains(p))
-            .count();
+        let tellers = v.wanted_heads().filter(|w| w.reported_by.contains(p));
         let authored = v.wanted_heads().filter(|w| w.head.node == *p).count();
         // Rank peers with recent failures last.
         let failed = v.failed.get(p).map_or(0, |(n, _)| *n);
-        (std::cmp::Reverse(failed), authored + tellers)
+        (std::cmp::Reverse(failed), authored + tellers.count())
     };
-    let best = up.iter().filter(rested).map(score).max()?;
-    let equals: Vec<&NodeId> = up
-        .iter()
-        .filter(rested)
-        .filter(|p| score(p) == best)
-        .collect();
-    equals.get(roll % equals.len().max(1)).map(|p| **p)
+    let rested = up.iter().filter(rested);
+    let best = rested.clone().map(score).max()?;
+    let equals: Vec<&NodeId> = rested.filter(|p| score(p) == best).collect();
+    Some(*equals[roll % equals.len()])
 }

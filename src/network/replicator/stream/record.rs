@@ -105,36 +105,27 @@ fn apply_delta(
     mut delta: &[u8],
 ) -> Result<(Vec<u8>, Vec<SharedRange>), IncomingError> {
     let mut read_len = || {
-        let len = read_number(&mut delta)
-            .ok()
-            .and_then(|it| usize::try_from(it).ok());
-        len.filter(|it| may_be_delta(*it))
-            .ok_or_else(|| invalid("a delta has an invalid length"))
+        let len = read_number(&mut delta).ok();
+        let len = len.and_then(|it| usize::try_from(it).ok().filter(|it| may_be_delta(*it)));
+        len.ok_or_else(|| invalid("a delta has an invalid length"))
     };
     let (beginning, end, middle) = (read_len()?, read_len()?, read_len()?);
     if beginning + end > base.len() || !may_be_delta(beginning + middle + end) {
         return Err(invalid("a delta does not fit its base"));
     }
-    let (old, range) = (&base[beginning..base.len() - end], |at, from, len| {
-        SharedRange { at, from, len }
-    });
+    let old = &base[beginning..base.len() - end];
+    let range = |at, from, len| SharedRange { at, from, len };
     let (mut shared, spliced) = (vec![range(0, 0, beginning)], delta.len() != middle);
     let report = |at, copied: std::ops::Range<usize>| {
-        shared.push(range(
-            beginning + at,
-            beginning + copied.start,
-            copied.len(),
-        ));
+        let from = beginning + copied.start;
+        shared.push(range(beginning + at, from, copied.len()));
     };
     let len = u32::try_from(middle).unwrap_or(u32::MAX);
     let new = spliced.then(|| splice::apply_and_report(old, delta, len, report));
     let new = new.transpose().map_err(|it| invalid(&it.to_string()))?;
     shared.push(range(beginning + middle, base.len() - end, end));
-    let parts = [
-        &base[..beginning],
-        new.as_deref().unwrap_or(delta),
-        &base[base.len() - end..],
-    ];
+    let new = new.as_deref().unwrap_or(delta);
+    let parts = [&base[..beginning], new, &base[base.len() - end..]];
     Ok((parts.concat(), shared))
 }
 
@@ -167,10 +158,8 @@ pub(super) fn encode(object: &GitObject, base: Option<(DeltaBase, &[u8])>, out: 
 /// Reads the length and the tag of a record. Returns the kind, the form and the length of the rest.
 fn read_head(from: &mut impl Read) -> Result<(ObjectKind, u8, u64), IncomingError> {
     let len = read_number(from)?.checked_sub(1);
-    let (len, tag) = (
-        len.ok_or_else(|| invalid("an empty record"))?,
-        read_byte(from)?,
-    );
+    let len = len.ok_or_else(|| invalid("an empty record"))?;
+    let tag = read_byte(from)?;
     let kind = KINDS[usize::from(tag & 3)];
     match len <= size_max(kind) {
         true => Ok((kind, tag >> 2, len)),
@@ -188,10 +177,8 @@ fn require_all(read: u64, len: u64) -> io::Result<()> {
 /// Reads past a record.
 pub(super) fn skip(from: &mut impl Read) -> Result<(), IncomingError> {
     let (_, _, len) = read_head(from)?;
-    Ok(require_all(
-        io::copy(&mut from.take(len), &mut io::sink())?,
-        len,
-    )?)
+    let skipped = io::copy(&mut from.take(len), &mut io::sink())?;
+    Ok(require_all(skipped, len)?)
 }
 
 /// The object of a record.
@@ -217,10 +204,8 @@ pub(super) fn decode(
             return Ok(DecodedRecord { kind, data, base });
         }
         EARLIER => {
-            let distance = read_number(&mut rest)
-                .ok()
-                .and_then(|it| it.try_into().ok());
-            distance.map(DeltaBase::Earlier)
+            let distance = read_number(&mut rest).ok();
+            distance.and_then(|it| Some(DeltaBase::Earlier(it.try_into().ok()?)))
         }
         HELD => rest.split_first_chunk::<20>().map(|(id, delta)| {
             rest = delta;

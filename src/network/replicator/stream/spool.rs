@@ -212,15 +212,10 @@ impl FetchSpool {
     fn create_file(&mut self) -> io::Result<File> {
         let dir = self.path.parent().ok_or(io::ErrorKind::NotFound)?;
         fs::create_dir_all(dir)?;
-        list(dir)
-            .iter()
-            .skip(SPOOLS_MAX - 1)
-            .for_each(|it| remove(it));
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(&self.path)?;
+        for smaller in list(dir).iter().skip(SPOOLS_MAX - 1) {
+            remove(smaller);
+        }
+        let file = File::create_new(&self.path)?;
         flock(&file, FlockOperation::LockExclusive)?;
         let fetch = postcard::to_stdvec(&self.fetch).map_err(io::Error::other)?;
         let len = u32::try_from(fetch.len()).map_err(io::Error::other)?;
