@@ -19,6 +19,7 @@ use cellfs::network::replicator::machine::{
     WantedHead,
 };
 use cellfs::storage::chunk::ChunkedFile;
+use cellfs::storage::git::incoming;
 use cellfs::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use cellfs::storage::journal::{HeadRecord, JournalEntry};
 use cellfs::volume::chain::{
@@ -488,7 +489,8 @@ impl SimMachine {
         let ids = exchange::filter_present(&*self.disk, want);
         let mut pack = Vec::new();
         if !ids.is_empty() {
-            exchange::send_missing(&*self.disk, &run.cache, &ids, have, &mut pack)
+            exchange::list_missing(&*self.disk, &run.cache, &ids, have, &|_| false)
+                .and_then(|missing| incoming::send_listed(&*self.disk, &missing.ids, &mut pack))
                 .expect("what is here is whole");
         }
         (ids, pack)

@@ -87,7 +87,6 @@ async fn serve(stream: UnixStream, table: &CommandTable) -> io::Result<()> {
     let mut connection = BufReader::new(stream);
     loop {
         let mut line = Vec::new();
-
         let mut bounded = (&mut connection).take(LINE_BYTES_MAX as u64);
         let got = tokio::time::timeout(IDLE_TIMEOUT, bounded.read_until(b'\n', &mut line)).await;
         let Ok(got) = got else { return Ok(()) };

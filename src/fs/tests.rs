@@ -212,12 +212,19 @@ fn pull_records(from: &Volume, to: &Volume) {
     let ids = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
     let (want, known) = (ids(from), HaveSet::new(ids(to), to.view().seen()));
     let mut stream = Vec::new();
-    exchange::send_missing(&**from.repo(), from.cache(), &want, &known, &mut stream).unwrap();
+    send_missing(from, &want, &known, &mut stream);
     if stream.get(8..12) != Some(&[0; 4]) {
         let came = incoming::receive(to.repo(), stream.as_slice()).unwrap();
         came.admit(to.repo(), &want, || Ok(())).unwrap();
     }
     to.admit(want).unwrap();
+}
+
+/// Writes a pack of what a node with `have` lacks of `want`, and returns the number of objects.
+fn send_missing(from: &Volume, want: &[Oid], have: &HaveSet, to: &mut Vec<u8>) -> u32 {
+    let held = &**from.repo();
+    let missing = exchange::list_missing(held, from.cache(), want, have, &|_| false).unwrap();
+    incoming::send_listed(held, &missing.ids, to).unwrap()
 }
 
 #[test]
@@ -582,10 +589,7 @@ fn diverged_peer_receives_only_new_objects() {
         a.flush_all().unwrap();
         b.flush_all().unwrap();
     }
-    let sent = |known: &HaveSet| {
-        let mut out = Vec::new();
-        exchange::send_missing(&**a.repo(), a.cache(), &heads(&a), known, &mut out).unwrap()
-    };
+    let sent = |known: &HaveSet| send_missing(&a, &heads(&a), known, &mut Vec::new());
     let known = HaveSet::new(heads(&b), b.view().seen());
     let new = closure::missing(&**a.repo(), &heads(&a), &both).unwrap();
     assert_eq!(sent(&known), u32::try_from(new.len()).unwrap());

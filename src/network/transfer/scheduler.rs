@@ -323,7 +323,6 @@ impl ChunkScheduler {
             SchedulerInput::Ended(task, Ok(bytes)) => self.on_received(task, bytes, now, &mut out),
             SchedulerInput::Ended(task, Err(why)) => self.on_chunk_failed(task, why, now, &mut out),
             SchedulerInput::FoundLocally { file, chunk } => self.on_stored(file, chunk, &mut out),
-
             SchedulerInput::Tick => self.tick(now, &mut out),
         }
         self.plan(now, &mut out);

@@ -92,7 +92,7 @@ impl MemberService {
         table.add(self, |this, command: InviteCommand| async move {
             let expires = Duration::from_secs(command.expires_s);
             let peers = this.require_peers()?;
-            let ticket = peers.invite(command.uses, expires, &[]).await?;
+            let ticket = peers.invite(command.uses, expires).await?;
             Ok(match command.only_token {
                 true => ticket.token.to_string(),
                 false => ticket.to_string(),

@@ -310,7 +310,6 @@ fn progress_distinguishes_wire_bytes_from_chunk_bytes() {
     s.handle(came, 2000);
     let p = s.progress(file, 2000).unwrap();
     assert_eq!((p.total, p.left), (900_000, 600_000));
-
     assert_eq!(s.peer_stats()[0].bytes, 4120);
     // Rates and windows count full chunk lengths.
     assert_eq!(p.rate, 150_000);
