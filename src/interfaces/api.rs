@@ -111,9 +111,9 @@ impl ApiGateway {
         let Some(parameters) = route.parameters_of(&head.method) else {
             let refusal = ApiError::wrong_method(
                 format!("{} does not take this method", route.template),
-                format!("use one of {}", route.allow),
+                format!("use one of {}", route.allow()),
             );
-            return Ok(with_allow(refusal.into_response(), route.allow));
+            return Ok(with_allow(refusal.into_response(), &route.allow()));
         };
         let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
         if path.len() + query.len() > TARGET_BYTES_MAX {

@@ -81,7 +81,7 @@ enum CliCommand {
     /// Mount the cell's folder; start a node if none runs
     Mount(start::MountArgs),
     /// Run a node without a folder
-    Serve(start::ServeArgs),
+    Serve(configuration::NodeArgs),
     /// Unmount a folder
     Umount(umount::UmountArgs),
     /// Show the node's status
@@ -313,9 +313,8 @@ fn print_clap_message(e: &clap::Error) -> CommandExitCode {
                 redacted + "Hint: put a ticket after --join, in quotes if it contains a space\n"
             }
         };
-        let text = text
-            .strip_prefix("error: ")
-            .map_or_else(|| text.clone(), |t| format!("Error: {t}"));
+        let reworded = text.strip_prefix("error: ").map(|t| format!("Error: {t}"));
+        let text = reworded.unwrap_or(text);
         let _ = write!(std::io::stderr(), "{text}");
         CommandExitCode::Usage
     } else {

@@ -11,7 +11,7 @@
 mod backend;
 mod body;
 mod child;
-pub mod hook;
+pub(crate) mod hook;
 mod hook_server;
 mod notice;
 mod pkt;
@@ -130,7 +130,8 @@ pub struct GitGateway {
     pushes: ProcessPool,
     hook_program: PathBuf,
     sessions: Arc<session::PushSessions>,
-    hook_socket: PathBuf,
+    /// The directory of `hook.sock`.
+    hook_dir: PathBuf,
     /// An empty repository, advertised to clients pushing to a new volume.
     empty: PathBuf,
     _hooks: tokio_util::task::AbortOnDropHandle<()>,
@@ -155,8 +156,7 @@ impl GitGateway {
         let empty = dir.join("empty.git");
         git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
         let sessions = Arc::default();
-        let (hook_socket, hooks) =
-            hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
+        let hooks = hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
         Ok(Self {
             host,
             listings: ProcessPool::new("ref listings"),
@@ -164,7 +164,7 @@ impl GitGateway {
             pushes: ProcessPool::new("pushes"),
             hook_program: git_setup::running_program(&cellfs),
             sessions,
-            hook_socket,
+            hook_dir: dir,
             empty,
             _hooks: hooks,
         })

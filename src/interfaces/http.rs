@@ -41,7 +41,7 @@ pub(super) use reply::{
     BASIC_CHALLENGE, build_response, decode_escapes, json, parse_credentials, request_token,
     set_header, stream, text, unauthorized, with_allow,
 };
-pub use tls::{TlsError, load as load_tls};
+pub use tls::load as load_tls;
 pub use traffic::traffic_bytes;
 
 /// Maximum number of HTTP connections. Excess connections are closed.
@@ -139,14 +139,9 @@ pub struct HttpBindError {
 impl From<HttpBindError> for CommandError {
     fn from(e: HttpBindError) -> Self {
         if e.source.kind() == std::io::ErrorKind::AddrInUse {
-            let port = e.addr.port();
-            return Self::failed(format!("TCP port {port} is taken by another program")).hint(
-                format!(
-                    "choose another: --listen {}:{}",
-                    e.addr.ip(),
-                    port.wrapping_add(1)
-                ),
-            );
+            let (ip, port) = (e.addr.ip(), e.addr.port());
+            let hint = format!("choose another: --listen {ip}:{}", port.wrapping_add(1));
+            return Self::failed(format!("TCP port {port} is taken by another program")).hint(hint);
         }
         Self::failed(&e).hint("choose another address: --listen ADDR:PORT")
     }
@@ -164,7 +159,8 @@ pub async fn bind(addr: SocketAddr) -> Result<TcpListener, HttpBindError> {
 
 /// Serves until `stop`, then gives open requests a few seconds to finish.
 pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToken) {
-    let slots = HttpConnectionSlots::default();
+    let [all, remote, spare] = [CONNECTIONS_MAX, REMOTE_CONNECTIONS_MAX, CONNECTIONS_SPARE]
+        .map(|max| Arc::new(Semaphore::new(max)));
     let site = Arc::new(site);
     let mut open = JoinSet::new();
     loop {
@@ -181,68 +177,37 @@ pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToke
                 continue;
             }
         };
-        let Some(slot) = slots.take(addr) else {
+        let slot = take_http_slot(&all, &remote, addr);
+        // Without a slot for HTTP, only a bulk connection may proceed.
+        let is_spare = slot.is_none();
+        let Some(slot) = slot.or_else(|| Some((spare.clone().try_acquire_owned().ok()?, None)))
+        else {
             tracing::debug!(%addr, "closed: too many connections are open");
             continue;
         };
         crate::base::jobs::note_run();
         let (site, stop) = (Arc::clone(&site), stop.clone());
         open.spawn(async move {
-            connection::serve(stream, addr, site, slot.is_spare, stop).await;
+            connection::serve(stream, addr, site, is_spare, stop).await;
             drop(slot);
         });
     }
     drop(listener);
-    let all = async { while open.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(DRAIN, all).await;
+    let ended = async { while open.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(DRAIN, ended).await;
 }
 
-/// Enforces the connection limits.
-struct HttpConnectionSlots {
-    all: Arc<Semaphore>,
-    remote: Arc<Semaphore>,
-    spare: Arc<Semaphore>,
-}
-
-impl Default for HttpConnectionSlots {
-    fn default() -> Self {
-        Self {
-            all: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            remote: Arc::new(Semaphore::new(REMOTE_CONNECTIONS_MAX)),
-            spare: Arc::new(Semaphore::new(CONNECTIONS_SPARE)),
-        }
-    }
-}
-
-/// Permits held for the lifetime of a connection.
-struct HttpConnectionSlot {
-    /// The HTTP slots are exhausted, so only a bulk connection may proceed.
-    is_spare: bool,
-    _permits: [Option<OwnedSemaphorePermit>; 2],
-}
-
-impl HttpConnectionSlots {
-    fn take(&self, addr: SocketAddr) -> Option<HttpConnectionSlot> {
-        self.take_for_http(addr).or_else(|| {
-            let permit = Arc::clone(&self.spare).try_acquire_owned().ok()?;
-            Some(HttpConnectionSlot {
-                is_spare: true,
-                _permits: [Some(permit), None],
-            })
-        })
-    }
-
-    fn take_for_http(&self, addr: SocketAddr) -> Option<HttpConnectionSlot> {
-        let take = |s: &Arc<Semaphore>| Arc::clone(s).try_acquire_owned().ok();
-        let other = match addr.ip().to_canonical().is_loopback() {
-            true => None,
-            false => Some(take(&self.remote)?),
-        };
-        Some(HttpConnectionSlot {
-            is_spare: false,
-            _permits: [Some(take(&self.all)?), other],
-        })
-    }
+/// Takes the permits for an HTTP connection. A remote client counts against both limits.
+fn take_http_slot(
+    all: &Arc<Semaphore>,
+    remote: &Arc<Semaphore>,
+    addr: SocketAddr,
+) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
+    let remote = match addr.ip().to_canonical().is_loopback() {
+        true => None,
+        false => Some(remote.clone().try_acquire_owned().ok()?),
+    };
+    Some((all.clone().try_acquire_owned().ok()?, remote))
 }
 
 /// Routes a request.
@@ -252,7 +217,8 @@ async fn route(
     site: &HttpSite,
 ) -> Response<ResponseBody> {
     if request.uri().path() == "/v1/node" {
-        return reject_unless_get(&request).unwrap_or_else(|| json(&site.endpoints.node()));
+        return reject_unless_get(&request)
+            .unwrap_or_else(|| json(StatusCode::OK, &site.endpoints.node()));
     }
     if !(peer.is_local() || peer.secure || site.plain_http) {
         return refuse_plain_http(request.uri().path(), site.tls.is_some());
@@ -274,7 +240,7 @@ async fn route(
              cellfs token create NAME --all-volumes\n",
         ),
         None if !open => unauthorized(),
-        _ => json(&site.endpoints.status().await),
+        _ => json(StatusCode::OK, &site.endpoints.status().await),
     }
 }
 
@@ -291,9 +257,8 @@ fn refuse_plain_http(path: &str, tls_is_on: bool) -> Response<ResponseBody> {
         return text(StatusCode::FORBIDDEN, advice);
     }
     let error = "plain HTTP from another machine is refused";
-    let mut response = json(&serde_json::json!({ "error": error, "hint": advice.trim_end() }));
-    *response.status_mut() = StatusCode::FORBIDDEN;
-    response
+    let body = serde_json::json!({ "error": error, "hint": advice.trim_end() });
+    json(StatusCode::FORBIDDEN, &body)
 }
 
 fn plain_http_refusal(tls_is_on: bool) -> &'static str {

@@ -11,6 +11,7 @@
 
 mod backend;
 mod batch;
+mod call;
 mod locking;
 mod locks;
 mod route;

@@ -169,11 +169,8 @@ pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
         let mut pairs: Vec<String> = given.filter(is_kept).map(str::to_owned).collect();
         pairs.extend(page.version.iter().map(|version| format!("at={version}")));
         let after = percent_encode(last.name.as_bytes(), NON_ALPHANUMERIC);
-        format!(
-            "{}?{}",
-            request.head.uri.path(),
-            [pairs, vec![format!("after={after}")]].concat().join("&")
-        )
+        pairs.push(format!("after={after}"));
+        format!("{}?{}", request.head.uri.path(), pairs.join("&"))
     });
     let mut body = json!({
         "version": page.version,
@@ -185,7 +182,7 @@ pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
     } else {
         body["entries"] = json!(page.entries);
     }
-    let mut response = http::json(&body);
+    let mut response = http::json(StatusCode::OK, &body);
     set_version(&mut response, page.version.as_deref());
     Ok(response)
 }
@@ -210,7 +207,7 @@ pub(super) fn receipt(mut receipt: WriteReceipt, mut body: Value) -> Response<Re
             LEVEL_NOT_REACHED
         }
     };
-    let mut response = build_response(status, "application/json", format!("{body}\n"));
+    let mut response = http::json(status, &body);
     if let Some(etag) = &written.etag {
         set_header(&mut response, header::ETAG, format_args!("\"{etag}\""));
     }

@@ -10,7 +10,8 @@ use hyper::{Response, StatusCode};
 use crate::base::id::VolumeName;
 use crate::control::failure::{CommandError, CommandExitCode};
 use crate::fs::by_path::PathRefusal;
-use crate::interfaces::http::{ResponseBody, build_response};
+use crate::interfaces::http;
+use crate::interfaces::http::ResponseBody;
 use crate::services::events::EventQueryError;
 use crate::services::events::entry::CursorError;
 use crate::services::files::FilesError;
@@ -73,7 +74,7 @@ impl ApiError {
     /// Builds the response, with the headers that the status requires.
     pub(super) fn into_response(self) -> Response<ResponseBody> {
         let body = serde_json::json!({ "error": self.error, "hint": self.hint });
-        let mut response = build_response(self.status, "application/json", format!("{body}\n"));
+        let mut response = http::json(self.status, &body);
         let extra: &[_] = match self.status {
             StatusCode::UNAUTHORIZED => &[
                 (header::WWW_AUTHENTICATE, "Basic realm=\"cellfs\""),

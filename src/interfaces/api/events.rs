@@ -119,10 +119,8 @@ fn parse_query(request: &ApiRequest, grant: &AccessGrant) -> ApiResult<EventQuer
     let is_other_path = !query.path.is_root() && !query.path.starts_with(&grant.path);
     if is_other_volume || is_other_path || query.members && !grant.path.is_root() {
         let hint = "without volume, path and members, the stream has all that the token may see";
-        return Err(ApiError::forbidden(
-            "the token does not cover these events",
-            hint,
-        ));
+        let error = "the token does not cover these events";
+        return Err(ApiError::forbidden(error, hint));
     }
     Ok(query)
 }
@@ -141,9 +139,8 @@ impl ApiGateway {
         let first = next_page(&self.events, &query, &grant).await?;
         let mut response = build_response(StatusCode::OK, "text/event-stream", "");
         let unbuffered = HeaderValue::from_static("no");
-        response
-            .headers_mut()
-            .insert("x-accel-buffering", unbuffered);
+        let headers = response.headers_mut();
+        headers.insert("x-accel-buffering", unbuffered);
         if request.head.method == Method::HEAD {
             return Ok(response);
         }

@@ -1,7 +1,7 @@
 //! The routes `/v1/files`, `/v1/objects` and `/v1/locate`: from a request to a call of the `Files`
 //! service, and from its result to a response. The service makes every check.
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde_json::json;
 
 use super::answers::{self, ContentHead};
@@ -33,10 +33,8 @@ fn parse_path_action(request: &ApiRequest, path: VolumePath) -> ApiResult<FilesA
     }
     let change = parse_change(request, path)?;
     let named = json!({ "path": change.destination().unwrap_or(&change.path) });
-    Ok(FilesAction::Write(
-        WriteOperation::Paths(vec![change]),
-        named,
-    ))
+    let operation = WriteOperation::Paths(vec![change]);
+    Ok(FilesAction::Write(operation, named))
 }
 
 fn parse_object_action(request: &ApiRequest) -> ApiResult<FilesAction> {
@@ -60,9 +58,10 @@ fn parse_object_action(request: &ApiRequest) -> ApiResult<FilesAction> {
 impl ApiGateway {
     pub(super) async fn serve_locate(&self, request: &ApiRequest) -> ApiResponse {
         let (volume, path) = self.parse_address(request)?;
-        let call =
-            &mut FilesCall::new(request.credentials(), volume, parse_demand(&request.query)?);
-        Ok(http::json(&json!(self.files.locate(call, path).await?)))
+        let demand = parse_demand(&request.query)?;
+        let mut call = FilesCall::new(request.credentials(), volume, demand);
+        let report = self.files.locate(&mut call, path).await?;
+        Ok(http::json(StatusCode::OK, &json!(report)))
     }
 
     pub(super) async fn serve_files(&self, request: &mut ApiRequest) -> ApiResponse {

@@ -14,28 +14,22 @@ use ring::hmac;
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::interfaces::http::build_response;
+use crate::interfaces::http;
 
 /// GitHub sends no larger payload.
 const PAYLOAD_BYTES_MAX: u64 = 25 << 20;
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn first_header<'a>(headers: &'a HeaderMap, names: [&str; 2]) -> Option<&'a str> {
-    names
-        .iter()
-        .find_map(|name| headers.get(*name))?
-        .to_str()
-        .ok()
+    let value = names.iter().find_map(|name| headers.get(*name))?;
+    value.to_str().ok()
 }
 
 fn parse_signature(headers: &HeaderMap) -> Option<[u8; 32]> {
     let text = first_header(headers, ["x-hub-signature-256", "x-gitea-signature"])?;
     let digits = text.strip_prefix("sha256=").unwrap_or(text);
-    HEXLOWER_PERMISSIVE
-        .decode(digits.as_bytes())
-        .ok()?
-        .try_into()
-        .ok()
+    let signature = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
+    signature.try_into().ok()
 }
 
 /// The same answer for a wrong secret and an unknown volume, so that strangers learn no names.
@@ -78,10 +72,8 @@ impl ApiGateway {
             .map(|(_, secret)| hmac::Key::new(hmac::HMAC_SHA256, secret.0.as_bytes()));
         let mut hashers: Vec<_> = keys.map(|key| hmac::Context::with_key(&key)).collect();
         request.is_body_requested = true;
-        let hashed = tokio::time::timeout(
-            PAYLOAD_TIMEOUT,
-            hash_payload(&mut request.body, &mut hashers),
-        );
+        let hashed = hash_payload(&mut request.body, &mut hashers);
+        let hashed = tokio::time::timeout(PAYLOAD_TIMEOUT, hashed);
         hashed.await.map_err(|_| {
             let error = format!("the payload took more than {} s", PAYLOAD_TIMEOUT.as_secs());
             ApiError::stalled(error, "send the payload again")
@@ -106,7 +98,7 @@ impl ApiGateway {
         for id in &signed {
             self.mirrors.request_pull(id)?;
         }
-        let answer = format!("{}\n", serde_json::json!({ "pulling": signed }));
-        Ok(build_response(status, "application/json", answer))
+        let answer = serde_json::json!({ "pulling": signed });
+        Ok(http::json(status, &answer))
     }
 }

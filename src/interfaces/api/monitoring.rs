@@ -18,10 +18,8 @@ impl ApiGateway {
     fn authorize_monitoring(&self, request: &ApiRequest) -> ApiResult<()> {
         let is_open = request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers);
         // A scoped token is refused on loopback too, where a proxy may pass it on.
-        let grant = match self
-            .files
-            .authorize(&request.credentials(), request.rights())
-        {
+        let credentials = request.credentials();
+        let grant = match self.files.authorize(&credentials, request.rights()) {
             Err(_) if is_open => return Ok(()),
             grant => grant?,
         };

@@ -125,11 +125,8 @@ fn join_names(names: Vec<Vec<u8>>) -> ApiResult<VolumePath> {
             ),
         })
     };
-    let names = names
-        .into_iter()
-        .map(check)
-        .collect::<ApiResult<Vec<_>>>()?;
-    Ok(VolumePath::from_names(&names))
+    let names: ApiResult<Vec<_>> = names.into_iter().map(check).collect();
+    Ok(VolumePath::from_names(&names?))
 }
 
 /// Reads `consistency` and `timeout`.

@@ -21,11 +21,11 @@ pub(super) struct RouteSpec {
     /// The path as in OpenAPI. The first `{` starts a part that matches anything.
     pub(super) template: &'static str,
     pub(super) handler: ApiHandler,
-    /// The value of the `Allow` header.
-    pub(super) allow: &'static str,
-    /// The query parameters of each method. `HEAD` takes those of `GET`.
-    operations: &'static [(Method, &'static [&'static str])],
+    operations: RouteOperations,
 }
+
+/// The methods of a route, each with its query parameters. `HEAD` takes those of `GET`.
+type RouteOperations = &'static [(&'static str, &'static [&'static str])];
 
 const FILE_READ: &[&str] = &[
     "consistency",
@@ -47,6 +47,7 @@ const FILE_ACTION: &[&str] = &[
     "copy-to",
     "overwrite",
 ];
+const FILE_DELETE: &[&str] = &["consistency", "timeout", "subpath", "recursive"];
 const OBJECT_LISTING: &[&str] = &[
     "consistency",
     "timeout",
@@ -58,79 +59,49 @@ const OBJECT_LISTING: &[&str] = &[
 ];
 const OBJECT_ACCESS: &[&str] = &["consistency", "timeout", "volume"];
 
-static ROUTES: &[RouteSpec] = &[
-    RouteSpec {
-        template: "/v1/files/{volume}/{path}",
-        handler: ApiHandler::Files,
-        allow: "GET, HEAD, PUT, POST, DELETE",
-        operations: &[
-            (Method::GET, FILE_READ),
-            (Method::PUT, &["consistency", "timeout", "subpath"]),
-            (Method::POST, FILE_ACTION),
-            (
-                Method::DELETE,
-                &["consistency", "timeout", "subpath", "recursive"],
-            ),
-        ],
-    },
-    RouteSpec {
-        template: "/v1/locate/{volume}/{path}",
-        handler: ApiHandler::Locate,
-        allow: "GET, HEAD",
-        operations: &[(Method::GET, &["subpath"])],
-    },
-    RouteSpec {
-        template: "/v1/objects",
-        handler: ApiHandler::Objects,
-        allow: "GET, HEAD, PUT, POST",
-        operations: &[
-            (Method::GET, OBJECT_LISTING),
-            (Method::PUT, OBJECT_ACCESS),
-            (Method::POST, OBJECT_ACCESS),
-        ],
-    },
-    RouteSpec {
-        template: "/v1/objects/{id}",
-        handler: ApiHandler::Objects,
-        allow: "GET, HEAD, PUT, POST, DELETE",
-        operations: &[
-            (Method::GET, OBJECT_ACCESS),
-            (Method::PUT, OBJECT_ACCESS),
-            (Method::POST, OBJECT_ACCESS),
-            (Method::DELETE, OBJECT_ACCESS),
-        ],
-    },
-    RouteSpec {
-        template: "/v1/events",
-        handler: ApiHandler::Events,
-        allow: "GET, HEAD",
-        operations: &[(Method::GET, &["volume", "path", "members", "since"])],
-    },
-    RouteSpec {
-        template: "/v1/health",
-        handler: ApiHandler::Health,
-        allow: "GET, HEAD",
-        operations: &[(Method::GET, &[])],
-    },
-    RouteSpec {
-        template: "/v1/hooks/{volume}",
-        handler: ApiHandler::Hooks,
-        allow: "POST",
-        operations: &[(Method::POST, &[])],
-    },
-    RouteSpec {
-        template: "/metrics",
-        handler: ApiHandler::Metrics,
-        allow: "GET, HEAD",
-        operations: &[(Method::GET, &[])],
-    },
-    RouteSpec {
-        template: "/v1/openapi.json",
-        handler: ApiHandler::OpenApi,
-        allow: "GET, HEAD",
-        operations: &[(Method::GET, &[])],
-    },
+const FILES: RouteOperations = &[
+    ("GET", FILE_READ),
+    ("PUT", &["consistency", "timeout", "subpath"]),
+    ("POST", FILE_ACTION),
+    ("DELETE", FILE_DELETE),
 ];
+const OBJECTS: RouteOperations = &[
+    ("GET", OBJECT_LISTING),
+    ("PUT", OBJECT_ACCESS),
+    ("POST", OBJECT_ACCESS),
+];
+const OBJECT: RouteOperations = &[
+    ("GET", OBJECT_ACCESS),
+    ("PUT", OBJECT_ACCESS),
+    ("POST", OBJECT_ACCESS),
+    ("DELETE", OBJECT_ACCESS),
+];
+const LOCATE: RouteOperations = &[("GET", &["subpath"])];
+const EVENTS: RouteOperations = &[("GET", &["volume", "path", "members", "since"])];
+
+static ROUTES: &[RouteSpec] = &[
+    route("/v1/files/{volume}/{path}", ApiHandler::Files, FILES),
+    route("/v1/locate/{volume}/{path}", ApiHandler::Locate, LOCATE),
+    route("/v1/objects", ApiHandler::Objects, OBJECTS),
+    route("/v1/objects/{id}", ApiHandler::Objects, OBJECT),
+    route("/v1/events", ApiHandler::Events, EVENTS),
+    route("/v1/health", ApiHandler::Health, &[("GET", &[])]),
+    route("/v1/hooks/{volume}", ApiHandler::Hooks, &[("POST", &[])]),
+    route("/metrics", ApiHandler::Metrics, &[("GET", &[])]),
+    route("/v1/openapi.json", ApiHandler::OpenApi, &[("GET", &[])]),
+];
+
+const fn route(
+    template: &'static str,
+    handler: ApiHandler,
+    operations: RouteOperations,
+) -> RouteSpec {
+    RouteSpec {
+        template,
+        handler,
+        operations,
+    }
+}
 
 /// Returns the route of a request path.
 pub(super) fn find(path: &str) -> Option<&'static RouteSpec> {
@@ -149,11 +120,17 @@ impl RouteSpec {
     /// Returns the query parameters of a method, or `None` if the route lacks the method.
     pub(super) fn parameters_of(&self, method: &Method) -> Option<&'static [&'static str]> {
         let method = match *method {
-            Method::HEAD => &Method::GET,
-            _ => method,
+            Method::HEAD => "GET",
+            _ => method.as_str(),
         };
-        let found = self.operations.iter().find(|(known, _)| known == method);
+        let found = self.operations.iter().find(|(known, _)| *known == method);
         found.map(|(_, parameters)| *parameters)
+    }
+
+    /// Returns the value of the `Allow` header.
+    pub(super) fn allow(&self) -> String {
+        let methods: Vec<_> = self.operations.iter().map(|(method, _)| *method).collect();
+        methods.join(", ").replace("GET", "GET, HEAD")
     }
 }
 
@@ -200,8 +177,11 @@ mod tests {
         }
         let mut served = QueryNamesByOperation::new();
         for route in ROUTES {
-            let allowed: Vec<Method> = route.allow.split(", ").flat_map(str::parse).collect();
-            assert!(route.operations.iter().all(|(m, _)| allowed.contains(m)));
+            let allowed: Vec<Method> = route.allow().split(", ").flat_map(str::parse).collect();
+            assert_eq!(
+                allowed.contains(&Method::GET),
+                allowed.contains(&Method::HEAD)
+            );
             for method in allowed {
                 let names = route.parameters_of(&method).expect("an allowed method");
                 let key = (route.template.to_owned(), method.to_string());

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use serde::Serialize;
 
+use super::output::print_json;
 use crate::base::cid::Cid;
 use crate::base::config::paths::{default_state, expand_home};
 use crate::base::id::VolumeName;
@@ -53,6 +55,18 @@ impl OutputArgs {
 
     pub(super) fn call<C: Command<Stream = ()>>(&self, command: &C) -> CommandResult<C::Answer> {
         self.state.call(command)
+    }
+
+    /// Prints a report as JSON if `--json` is given, and otherwise with `as_text`.
+    pub(super) fn print<R: Serialize>(
+        &self,
+        report: &R,
+        as_text: impl FnOnce(&R) -> CommandResult<()>,
+    ) -> CommandResult<()> {
+        match self.json {
+            true => print_json(report),
+            false => as_text(report),
+        }
     }
 }
 

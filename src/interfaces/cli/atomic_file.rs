@@ -69,17 +69,14 @@ impl AtomicOutputFile {
         self.file().sync_all()?;
         let (dir, out) = (self.dir, self.out);
         match self.bytes {
+            // A link cannot replace a file, so the content first gets a temporary name.
             TempFileKind::Nameless(f) if force => {
                 let named = builder().make_in(&dir, |path| link(&f, path))?;
-                named.persist(out).map_err(|e| e.error)?;
+                named.persist(out)?;
             }
             TempFileKind::Nameless(f) => link(&f, &out)?,
-            TempFileKind::Named(f) if force => {
-                f.persist(out).map_err(|e| e.error)?;
-            }
-            TempFileKind::Named(f) => {
-                f.persist_noclobber(out).map_err(|e| e.error)?;
-            }
+            TempFileKind::Named(f) if force => drop(f.persist(out)?),
+            TempFileKind::Named(f) => drop(f.persist_noclobber(out)?),
         }
         File::open(&dir)?.sync_all()
     }
@@ -88,13 +85,8 @@ impl AtomicOutputFile {
 /// Links an `O_TMPFILE` file to `path`.
 fn link(f: &File, path: &Path) -> io::Result<()> {
     let from = format!("/proc/self/fd/{}", f.as_raw_fd());
-    Ok(rustix::fs::linkat(
-        CWD,
-        from,
-        CWD,
-        path,
-        AtFlags::SYMLINK_FOLLOW,
-    )?)
+    rustix::fs::linkat(CWD, from, CWD, path, AtFlags::SYMLINK_FOLLOW)?;
+    Ok(())
 }
 
 #[cfg(test)]

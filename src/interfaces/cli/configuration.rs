@@ -165,29 +165,24 @@ impl NodeArgs {
         dir: Option<PathBuf>,
         mount: &[String],
     ) -> CommandResult<(NodeOptions, bool)> {
-        let usage = |e: ConfigError| {
-            let f = CommandError::usage(&e);
-            match e.hint() {
-                Some(hint) => f.hint(hint),
-                None => f,
-            }
+        let usage = |e: ConfigError| CommandError {
+            hint: e.hint(),
+            ..CommandError::usage(&e)
         };
         let file = match &self.config {
             Some(path) => ConfigLayer::read(path).map_err(usage)?,
             None => ConfigLayer::default(),
         };
-        let mut own = self.config_layer();
-        own.options = (!mount.is_empty()).then(|| OneOrMany::Many(mount.to_vec()));
-        let source = own.over(file);
+        let source = self.config_layer(mount).over(file);
         let names_volume = source.volume.is_some();
         let options = source.options(dir).map_err(usage)?;
         Ok((options, names_volume))
     }
 
-    fn config_layer(&self) -> ConfigLayer {
+    fn config_layer(&self, mount: &[String]) -> ConfigLayer {
+        let list = |all: &[String]| (!all.is_empty()).then(|| OneOrMany::Many(all.to_vec()));
         ConfigLayer {
-            join: (!self.joining.join.is_empty())
-                .then(|| OneOrMany::Many(self.joining.join.clone())),
+            join: list(&self.joining.join),
             join_timeout: self.joining.join_timeout.clone(),
             token: self.joining.token.clone(),
             volume: self.volume.clone(),
@@ -199,7 +194,7 @@ impl NodeArgs {
             before_accept: self.network.before_accept.clone(),
             name: self.name.clone(),
             read_only: self.read_only,
-            options: None,
+            options: list(mount),
             keep: self.large_files.keep.map(|k| match k {
                 KeepPolicyArg::Share => KeepPolicy::Share,
                 KeepPolicyArg::None => KeepPolicy::None,

@@ -82,12 +82,9 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             Some(main) => ("main", &main.path, Some(main)),
             None => ("gone", &conflict.path, None),
         });
-        rows.extend(
-            conflict
-                .copies
-                .iter()
-                .map(|it| ("copy", &it.path, Some(it))),
-        );
+        for copy in &conflict.copies {
+            rows.push(("copy", &copy.path, Some(copy)));
+        }
     }
     TextTable::new(&rows)
         .column("", |(role, ..)| role)
@@ -132,7 +129,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
         })?,
         None => edit(client, &args.show.state, of)?,
     };
-    print_change(&done, "resolved", args.show.json)
+    args.show.print(&done, |it| print_change(it, "resolved"))
 }
 
 fn parse_take(text: &Path) -> CommandResult<RequestedResolution> {
@@ -171,41 +168,30 @@ fn edit(
         .status()
         .map_err(|e| CommandError::failed(format!("no editor: {e}")).hint("set EDITOR"))?;
     if !status.success() {
-        return Err(CommandError::failed(format!(
-            "the editor ended with {status}; nothing was changed"
-        ))
-        .hint("set EDITOR to the editor that you use"));
+        let what = format!("the editor ended with {status}; nothing was changed");
+        return Err(CommandError::failed(what).hint("set EDITOR to the editor that you use"));
     }
     let after = fs::read(&c.result).map_err(fail)?;
     let [first, _, last] = MARKS;
     let marked = |line: &str| line.starts_with(first) || line.starts_with(last);
-    let keep = |scratch: ExportDirGuard, f: CommandError| {
-        let path = scratch.0.join("result");
-        std::mem::forget(scratch);
-        CommandError {
-            what: format!("{}; your text is in {}", f.what, path.display()),
-            ..f
-        }
-    };
-    if before != after && text_file::decode(&after).lines().any(marked) {
-        let f = CommandError::failed("the text still contains conflict markers")
-            .hint("remove the markers: cellfs resolve --edit");
-        return Err(keep(scratch, f));
-    }
     if before == after {
-        return Err(
-            CommandError::failed("nothing was edited, so nothing was changed")
-                .hint("take a version as it is: cellfs resolve PATH --take main"),
-        );
+        let failure = CommandError::failed("nothing was edited, so nothing was changed");
+        return Err(failure.hint("take a version as it is: cellfs resolve PATH --take main"));
     }
-    let what = ResolveCommand {
-        of,
-        take: RequestedResolution::Edited {
-            file: c.result.clone(),
-            seen: c.seen.clone(),
-        },
+    let done = if text_file::decode(&after).lines().any(marked) {
+        let failure = CommandError::failed("the text still contains conflict markers");
+        Err(failure.hint("remove the markers: cellfs resolve --edit"))
+    } else {
+        let (file, seen) = (c.result, c.seen);
+        let take = RequestedResolution::Edited { file, seen };
+        state.call(&ResolveCommand { of, take })
     };
-    state.call(&what).map_err(|f| keep(scratch, f))
+    done.map_err(|mut failure| {
+        // The user's edits must outlive a failure.
+        failure.what += &format!("; your text is in {}", scratch.0.join("result").display());
+        std::mem::forget(scratch);
+        failure
+    })
 }
 
 /// Combines the versions into a text with conflict markers. With two versions, common lines appear
@@ -217,10 +203,8 @@ fn merge_with_markers(c: &ConflictCheckout) -> CommandResult<Vec<u8>> {
         let text =
             fs::read(file).map_err(|e| CommandError::failed(format!("{}: {e}", file.display())))?;
         if v.kind != "file" || text.contains(&0) {
-            return Err(
-                CommandError::failed(format!("{} is not a text file", v.path))
-                    .hint("take one of the versions as it is: cellfs resolve PATH --take COPY"),
-            );
+            let hint = "take one of the versions as it is: cellfs resolve PATH --take COPY";
+            return Err(CommandError::failed(format!("{} is not a text file", v.path)).hint(hint));
         }
         let label = format!("{}: {}, {}", v.path, author_label(v), format_time(v.time));
         texts.push((sanitize(&label), file, text));
@@ -228,9 +212,7 @@ fn merge_with_markers(c: &ConflictCheckout) -> CommandResult<Vec<u8>> {
     if let [(a, one, _), (b, other, _)] = texts.as_slice() {
         let merged = Command::new("git")
             .args(["merge-file", "-p", "-q", "-L", a, "-L", "", "-L", b])
-            .arg(one)
-            .arg("/dev/null")
-            .arg(other)
+            .args([one.as_path(), Path::new("/dev/null"), other.as_path()])
             .stdin(Stdio::null())
             .output();
         // Exit codes up to 127 count conflicts. Higher codes are errors.
@@ -265,21 +247,14 @@ pub(super) struct MergesArgs {
 }
 
 pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
-    let what = MergesCommand {
-        volume: args.volume.name()?,
-        limit: args.limit,
-    };
-    let found = args.show.call(&what)?;
+    let (volume, limit) = (args.volume.name()?, args.limit);
+    let found = args.show.call(&MergesCommand { volume, limit })?;
     if args.show.json {
         return print_json(&found);
     }
     for m in &found.merges {
-        print_line(format!(
-            "{}  {:<9}  {}",
-            format_time(m.time),
-            m.what,
-            m.path
-        ))?;
+        let time = format_time(m.time);
+        print_line(format!("{time}  {:<9}  {}", m.what, m.path))?;
         for side in &m.sides {
             let who = match side.name.is_empty() {
                 true => &short_id(&side.node),

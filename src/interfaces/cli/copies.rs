@@ -89,17 +89,14 @@ pub(super) struct SlotArgs {
 }
 
 fn parse_planned_node(text: &str) -> Result<PlannedNode, &'static str> {
-    let (weight, zone) = text
-        .split_once(',')
-        .map_or((text, None), |(weight, zone)| (weight, Some(zone)));
-    Ok(PlannedNode {
-        weight: parse_weight(weight)?,
-        zone: zone.map(parse_zone).transpose()?,
-    })
+    let mut parts = text.splitn(2, ',');
+    let weight = parse_weight(parts.next().unwrap_or_default())?;
+    let zone = parts.next().map(parse_zone).transpose()?;
+    Ok(PlannedNode { weight, zone })
 }
 
 fn change_layout(show: &OutputArgs, change: LayoutChange, plan: bool) -> CommandResult<()> {
-    print_report(&show.call(&LayoutCommand { change, plan })?, show.json)
+    show.print(&show.call(&LayoutCommand { change, plan })?, print_report)
 }
 
 pub(super) fn replicas(args: &ReplicasArgs) -> CommandResult<()> {
@@ -134,7 +131,7 @@ pub(super) fn drain(args: DrainArgs) -> CommandResult<()> {
     if !(args.cancel || args.no_wait || plan) {
         report = wait_until_drained(&args.show.state, report.subject)?;
     }
-    print_report(&report, args.show.json)
+    args.show.print(&report, print_report)
 }
 
 /// Waits until other members have promised to keep everything that a node holds.
@@ -156,10 +153,7 @@ fn wait_until_drained(state: &StateArgs, node: String) -> CommandResult<LayoutRe
     Ok(report)
 }
 
-fn print_report(report: &LayoutReport, json: bool) -> CommandResult<()> {
-    if json {
-        return print_json(report);
-    }
+fn print_report(report: &LayoutReport) -> CommandResult<()> {
     let (number, heal_after) = (report.status.number, format_seconds(report.heal_after));
     print_line(format!("copies {number}, heal after {heal_after}"))?;
     let all_shares: f64 = report.nodes.iter().map(|it| it.share.bytes as f64).sum();

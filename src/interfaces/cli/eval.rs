@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::output::{print_json, print_raw};
+use super::output::{CLEAR_LINE, print_json, print_raw};
 use super::paths::quoted;
 use crate::base::duration::parse_precise;
 use crate::control::failure::{CommandError, CommandResult};
@@ -110,7 +110,7 @@ pub(super) fn run(EvalSubcommand::Gossip(args): EvalSubcommand) -> CommandResult
     let report = scenario.run(progress_printer());
     let report = report.map_err(CommandError::failed)?;
     if io::stderr().is_terminal() {
-        let _ = write!(io::stderr(), "\r\x1b[2K");
+        let _ = write!(io::stderr(), "{CLEAR_LINE}");
     }
     match args.json {
         true => print_json(&report)?,
@@ -122,11 +122,9 @@ pub(super) fn run(EvalSubcommand::Gossip(args): EvalSubcommand) -> CommandResult
 
 /// Redraws a line on a terminal, and otherwise prints a line now and then.
 fn progress_printer() -> impl FnMut(f64) {
-    let is_terminal = io::stderr().is_terminal();
-    let (pause_ms, start, end) = if is_terminal {
-        (250, "\r", "")
-    } else {
-        (30_000, "", "\n")
+    let (pause_ms, start, end) = match io::stderr().is_terminal() {
+        true => (250, "\r", ""),
+        false => (30_000, "", "\n"),
     };
     let mut last = Instant::now();
     move |done| {

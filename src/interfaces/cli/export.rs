@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{or_text, print_json, print_note, print_raw};
+use super::output::{CLEAR_LINE, or_text, print_json, print_note, print_raw};
 use super::paths::quoted;
 use crate::base::readable::format_bytes;
 use crate::control::failure::{CommandError, CommandResult};
@@ -17,7 +17,6 @@ use crate::interfaces::export::{ExportOptions, ExportProgress, ExportRemark};
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between lines of progress in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
-const CLEAR_LINE: &str = "\r\x1b[2K";
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
@@ -50,15 +49,10 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
             false => ("", "\n", LOG_INTERVAL),
         };
         due = Instant::now() + pause;
-        let (done, total, bytes) = (
-            progress.entries,
-            progress.total,
-            format_bytes(progress.bytes),
-        );
-        let _ = write!(
-            io::stderr(),
-            "{start}exporting: {done} of {total} entries, {bytes}{end}"
-        );
+        let (done, total) = (progress.entries, progress.total);
+        let bytes = format_bytes(progress.bytes);
+        let text = format!("exporting: {done} of {total} entries, {bytes}");
+        let _ = write!(io::stderr(), "{start}{text}{end}");
     });
     if is_terminal {
         let _ = write!(io::stderr(), "{CLEAR_LINE}");
@@ -77,9 +71,9 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
             format_bytes(report.bytes)
         ))?;
         for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
-            remarks
-                .iter()
-                .for_each(|it| print_note(describe(label, it)));
+            for remark in remarks {
+                print_note(describe(label, remark));
+            }
         }
     }
     let what = match report.problems.len() {

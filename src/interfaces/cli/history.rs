@@ -10,9 +10,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
-use super::output::{
-    TextTable, format_time, print_json, print_json_list, print_line, print_note, short_id,
-};
+use super::output::{TextTable, format_time, print_json_list, print_line, print_note, short_id};
 use super::paths::quoted;
 use super::volume_paths::{resolve_path, resolve_target};
 use crate::base::commit_time::CLOCK_WARNING_PREFIX;
@@ -70,10 +68,7 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
     table.column("WHAT", describe).print()
 }
 
-pub(super) fn print_change(done: &ChangeReport, verb: &str, json: bool) -> CommandResult<()> {
-    if json {
-        return print_json(done);
-    }
+pub(super) fn print_change(done: &ChangeReport, verb: &str) -> CommandResult<()> {
     let path = match done.path.is_root() {
         true => "the whole folder".to_owned(),
         false => done.path.to_string(),
@@ -153,8 +148,7 @@ fn print_file_diff(d: &DiffExport, path: &VolumePath) -> CommandResult<()> {
     let mut child = Command::new("git")
         .args(["--no-pager", "diff", "--no-index", "--no-prefix"])
         .args(["--no-ext-diff", color, "--"])
-        .arg(side("a"))
-        .arg(side("b"))
+        .args([side("a"), side("b")])
         .current_dir(&d.dir)
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
@@ -197,20 +191,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     warn_of_clocks(&mut client, [&args.at])?;
     let at = args.at.clone();
     let done = client.call(&RestoreCommand { of, at })?;
-    if done.commit.is_none() && done.skipped.is_empty() && !args.show.json {
-        return print_line(format!(
-            "{} is as it was at {}",
-            quoted(&args.path),
-            args.at
-        ));
-    }
-    print_change(&done, "restored", args.show.json)?;
-    let (made, changed, removed) = (done.made, done.changed, done.removed);
-    if !args.show.json && made + changed + removed > 1 {
-        print_line(format!(
-            "{made} came back, {changed} changed, {removed} removed"
-        ))?;
-    }
+    args.show.print(&done, |done| print_restored(args, done))?;
     let Some(first) = done.skipped.first() else {
         return Ok(());
     };
@@ -225,4 +206,19 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     };
     let what = format!("everything else is restored, but not {count}{unlisted}");
     Err(CommandError::failed(what).hint(first.reason.hint()))
+}
+
+fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> {
+    if done.commit.is_none() && done.skipped.is_empty() {
+        let (path, at) = (quoted(&args.path), &args.at);
+        return print_line(format!("{path} is as it was at {at}"));
+    }
+    print_change(done, "restored")?;
+    let (made, changed, removed) = (done.made, done.changed, done.removed);
+    match made + changed + removed {
+        0 | 1 => Ok(()),
+        _ => print_line(format!(
+            "{made} came back, {changed} changed, {removed} removed"
+        )),
+    }
 }

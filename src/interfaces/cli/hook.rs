@@ -23,12 +23,9 @@ enum HookName {
 }
 
 pub(super) fn run(args: &HookArgs) -> CommandResult<()> {
-    let done = match args.name {
+    match args.name {
         HookName::PreReceive => hook::pre_receive(),
         HookName::ProcReceive => hook::proc_receive(),
-        HookName::RaiseEvents => {
-            return event_helper::serve().map_err(|e| CommandError::failed(e.to_string()));
-        }
-    };
-    done.map_err(CommandError::failed)
+        HookName::RaiseEvents => event_helper::serve().map_err(CommandError::failed),
+    }
 }

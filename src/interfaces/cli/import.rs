@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
-use std::io::{self, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,9 +25,8 @@ use super::objects;
 use super::output::{print_note, print_raw};
 use super::paths::{lexical, quoted};
 use crate::base::cid::Cid;
-use crate::base::id::VolumeName;
 use crate::base::sync::lock;
-use crate::base::text_file;
+use crate::base::{durable, text_file};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::services::objects::commands::AddCommand;
@@ -81,25 +80,20 @@ fn escaped(path: &Path) -> String {
 }
 
 fn unescaped(text: &str) -> Option<PathBuf> {
-    let mut out = Vec::new();
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        if *first != b'\\' {
-            out.push(*first);
+    let (mut out, mut bytes) = (Vec::new(), text.bytes());
+    while let Some(byte) = bytes.next() {
+        if byte != b'\\' {
+            out.push(byte);
             continue;
         }
-        let (kind, after) = rest.split_first()?;
-        rest = after;
-        out.push(match kind {
+        out.push(match bytes.next()? {
             b't' => b'\t',
             b'n' => b'\n',
             b'r' => b'\r',
             b'\\' => b'\\',
             b'x' => {
-                let (digits, after) = rest.split_at_checked(2)?;
-                rest = after;
-                u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?
+                let digits = [bytes.next()?, bytes.next()?];
+                u8::from_str_radix(str::from_utf8(&digits).ok()?, 16).ok()?
             }
             _ => return None,
         });
@@ -109,22 +103,17 @@ fn unescaped(text: &str) -> Option<PathBuf> {
 
 fn format_line(id: &Cid, path: &Path, fingerprint: ImportFingerprint) -> String {
     let path = escaped(path);
-    format!(
-        "{id}\t{path}\t{}\t{}\n",
-        fingerprint.size, fingerprint.time_ns
-    )
+    let ImportFingerprint { size, time_ns } = fingerprint;
+    format!("{id}\t{path}\t{size}\t{time_ns}\n")
 }
 
 fn parse_line(line: &str) -> Option<(PathBuf, ImportFingerprint)> {
-    let mut fields = line.split('\t');
-    let mut next = || fields.next();
-    next()?.parse::<Cid>().ok()?;
-    let path = unescaped(next()?)?;
-    let size = next()?.parse().ok()?;
-    let time_ns = next()?.parse().ok()?;
-    next()
-        .is_none()
-        .then_some((path, ImportFingerprint { size, time_ns }))
+    let [id, path, size, time_ns] = Vec::from_iter(line.split('\t'))[..] else {
+        return None;
+    };
+    id.parse::<Cid>().ok()?;
+    let (size, time_ns) = (size.parse().ok()?, time_ns.parse().ok()?);
+    Some((unescaped(path)?, ImportFingerprint { size, time_ns }))
 }
 
 /// The files already imported.
@@ -137,11 +126,14 @@ struct ImportRecord {
     file: File,
 }
 
+fn record_error(path: &Path, error: &io::Error) -> CommandError {
+    CommandError::failed(format!("the record {}: {error}", quoted(path)))
+}
+
 impl ImportRecord {
     /// Opens and locks the record, and returns the listed files.
     fn open(path: &Path) -> CommandResult<(Self, ImportedFiles)> {
-        let failed =
-            |e: io::Error| CommandError::failed(format!("the record {}: {e}", quoted(path)));
+        let failed = |e: io::Error| record_error(path, &e);
         let mut file = File::options()
             .read(true)
             .write(true)
@@ -150,11 +142,12 @@ impl ImportRecord {
             .open(path)
             .map_err(failed)?;
         // Concurrent imports would overwrite each other's lines.
-        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(
-            |_| CommandError::failed(format!("another import has the record {}", quoted(path))),
-        )?;
+        if file.try_lock().is_err() {
+            let what = format!("another import has the record {}", quoted(path));
+            return Err(CommandError::failed(what));
+        }
         let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut file, &mut bytes).map_err(failed)?;
+        file.read_to_end(&mut bytes).map_err(failed)?;
         if text_file::is_utf16(&bytes) {
             let what = format!("the record {} is encoded as UTF-16", quoted(path));
             return Err(CommandError::failed(what).hint("save the record as UTF-8"));
@@ -171,20 +164,14 @@ impl ImportRecord {
             Err(CommandError::failed(what).hint("name another file: --record FILE"))
         };
         let torn = bytes.split_off(end);
-        let begins = torn
-            .get(..torn.len().min(ID_PREFIX.len()))
-            .unwrap_or_default();
-        if !ID_PREFIX.starts_with(begins) {
+        if !ID_PREFIX.starts_with(&torn) && !torn.starts_with(ID_PREFIX) {
             return invalid_line(1 + bytes.iter().filter(|b| **b == b'\n').count());
         }
         let mut done = ImportedFiles::new();
         for (n, one) in bytes.split(|b| *b == b'\n').enumerate() {
-            let one = one
-                .strip_prefix(text_file::UTF8_BOM)
-                .unwrap_or(one)
-                .trim_ascii();
-            let parsed = std::str::from_utf8(one).ok().and_then(parse_line);
-            match parsed {
+            let one = one.strip_prefix(text_file::UTF8_BOM).unwrap_or(one);
+            let one = one.trim_ascii();
+            match str::from_utf8(one).ok().and_then(parse_line) {
                 Some((path, fingerprint)) => done.insert(path, fingerprint),
                 None if one.is_empty() => None,
                 None => return invalid_line(n + 1),
@@ -194,8 +181,7 @@ impl ImportRecord {
         file.seek(io::SeekFrom::End(0)).map_err(failed)?;
         file.sync_all().map_err(failed)?;
         let dir = path.parent().filter(|p| !p.as_os_str().is_empty());
-        let dir = File::open(dir.unwrap_or_else(|| Path::new("."))).map_err(failed)?;
-        dir.sync_all().map_err(failed)?;
+        durable::sync_dir(dir.unwrap_or_else(|| Path::new("."))).map_err(failed)?;
         let path = lexical(path);
         Ok((Self { path, file }, done))
     }
@@ -203,83 +189,77 @@ impl ImportRecord {
     fn add(&mut self, lines: &str) -> CommandResult<()> {
         let written = self.file.write_all(lines.as_bytes());
         let synced = written.and_then(|()| self.file.sync_data());
-        synced.map_err(|e| CommandError::failed(format!("the record {}: {e}", quoted(&self.path))))
+        synced.map_err(|e| record_error(&self.path, &e))
     }
 }
 
-/// The destination and retry count for uploads.
-#[derive(Debug)]
-struct ImportUploader {
-    state: PathBuf,
-    volume: Option<VolumeName>,
-    retry: u8,
+/// A worker that uploads files, on a connection that it replaces after a failure.
+struct ImportUploader<'a> {
+    args: &'a ImportArgs,
+    client: Option<ControlClient>,
 }
 
-impl ImportUploader {
-    fn try_add(
-        &self,
-        path: &Path,
-        client: &mut Option<ControlClient>,
-    ) -> CommandResult<(Cid, ImportFingerprint)> {
+impl ImportUploader<'_> {
+    /// Uploads files from the shared queue until the queue closes.
+    fn run(mut self, paths: &Mutex<Receiver<PathBuf>>, results: &SyncSender<FileImportResult>) {
+        loop {
+            let next = lock(paths).recv();
+            let Ok(path) = next else { return };
+            let (mut added, mut retries) = (self.add(&path), self.args.retry);
+            while added.is_err() && retries > 0 {
+                std::thread::sleep(RETRY_DELAY);
+                (added, retries) = (self.add(&path), retries - 1);
+            }
+            if results.send((path, added)).is_err() {
+                return;
+            }
+        }
+    }
+
+    fn add(&mut self, path: &Path) -> CommandResult<(Cid, ImportFingerprint)> {
         let mut file = objects::open(path)?;
-        let fingerprint = |file: &File| {
-            let m = file.metadata();
-            m.map(|m| ImportFingerprint::of(&m))
-                .map_err(CommandError::failed)
+        let fingerprint = |file: &File| file.metadata().map(|it| ImportFingerprint::of(&it));
+        let before = fingerprint(&file).map_err(CommandError::failed)?;
+        let volume = self.args.volume.name()?;
+        let mut client = match self.client.take() {
+            Some(client) => client,
+            None => self.args.state.connect()?,
         };
-        let before = fingerprint(&file)?;
-        let volume = self.volume.clone();
-        let mut c = match client.take() {
-            Some(c) => c,
-            None => ControlClient::connect(&self.state)?,
-        };
-        let added = c.upload(&AddCommand { volume }, &mut file)?;
-        *client = Some(c);
-        if fingerprint(&file)? != before || added.length != before.size {
+        let added = client.upload(&AddCommand { volume }, &mut file)?;
+        self.client = Some(client);
+        let after = fingerprint(&file).map_err(CommandError::failed)?;
+        if after != before || added.length != before.size {
             return Err(CommandError::failed("it changed while it was read"));
         }
         Ok((added.id, before))
     }
-
-    fn add(
-        &self,
-        path: &Path,
-        client: &mut Option<ControlClient>,
-    ) -> CommandResult<(Cid, ImportFingerprint)> {
-        let mut tried = 0;
-        loop {
-            match self.try_add(path, client) {
-                Err(_) if tried < self.retry => {
-                    tried += 1;
-                    std::thread::sleep(RETRY_DELAY);
-                }
-                done => return done,
-            }
-        }
-    }
 }
 
 /// Walks the directory in name order, and counts the files already imported.
-struct ImportWalker<'a> {
+struct ImportWalker {
     top: PathBuf,
     todo: Vec<PathBuf>,
-    known: &'a ImportedFiles,
+    known: ImportedFiles,
     /// The record's path, skipped if inside the directory.
     except: Option<PathBuf>,
     skipped: u64,
     failed: Vec<(PathBuf, CommandError)>,
 }
 
-impl ImportWalker<'_> {
-    fn next(&mut self) -> Option<PathBuf> {
+impl ImportWalker {
+    /// Queues the files that need importing, until the workers have gone.
+    fn run(&mut self, queue: SyncSender<PathBuf>) {
         while let Some(path) = self.todo.pop() {
             match self.visit(&path) {
-                Ok(true) => return Some(path),
+                Ok(true) => {
+                    if queue.send(path).is_err() {
+                        return;
+                    }
+                }
                 Ok(false) => {}
                 Err(e) => self.failed.push((path, CommandError::failed(e))),
             }
         }
-        None
     }
 
     /// Queues a directory's children, or returns whether a file needs importing. Follows a symlink
@@ -310,23 +290,6 @@ impl ImportWalker<'_> {
 /// The result of importing a file.
 type FileImportResult = (PathBuf, CommandResult<(Cid, ImportFingerprint)>);
 
-/// Uploads files from the shared queue until the queue closes.
-fn run_worker(
-    uploader: &ImportUploader,
-    paths: &Mutex<Receiver<PathBuf>>,
-    results: &SyncSender<FileImportResult>,
-) {
-    let mut client = None;
-    loop {
-        let next = lock(paths).recv();
-        let Ok(path) = next else { return };
-        let added = uploader.add(&path, &mut client);
-        if results.send((path, added)).is_err() {
-            return;
-        }
-    }
-}
-
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
     /// The directory
@@ -353,76 +316,50 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
         let what = format!("{} is not a directory", quoted(&args.dir));
         return Err(CommandError::usage(what).hint("to add a single file: cellfs add FILE"));
     }
-    let uploader = ImportUploader {
-        state: args.state.dir(),
-        volume: args.volume.name()?,
-        retry: args.retry,
-    };
-    // Fail once up front if no node is running.
-    drop(ControlClient::connect(&uploader.state)?);
+    // Fail once up front if the volume's name is wrong or no node is running.
+    args.volume.name()?;
+    drop(args.state.connect()?);
     let opened = args.record.as_deref().map(ImportRecord::open);
     let (mut record, known) = opened.transpose()?.unzip();
-    let known = known.unwrap_or_default();
-    let walk = ImportWalker {
+    let mut walk = ImportWalker {
         top: dir.clone(),
         todo: vec![dir],
-        known: &known,
+        known: known.unwrap_or_default(),
         except: record.as_ref().map(|r: &ImportRecord| r.path.clone()),
         skipped: 0,
         failed: Vec::new(),
     };
-    let (mut tally, end, walk) = add_all(&uploader, args.parallel, walk, &mut record);
-    tally.skipped = walk.skipped;
-    tally.failed.extend(walk.failed);
-    tally.print();
-    end?;
-    match tally.failed.len() {
-        0 => Ok(()),
-        1 => Err(CommandError::failed("one file was not added")),
-        n => Err(CommandError::failed(format!("{n} files were not added"))),
-    }
-    .map_err(|f| f.hint("run the command again; with --record it skips the files already added"))
-}
-
-/// Imports files until done, or until the node or the record fails.
-fn add_all<'a>(
-    uploader: &ImportUploader,
-    parallel: u8,
-    mut walk: ImportWalker<'a>,
-    record: &mut Option<ImportRecord>,
-) -> (ImportSummary, CommandResult<()>, ImportWalker<'a>) {
-    let mut tally = ImportSummary::default();
-    let (path_sender, paths) = sync_channel(QUEUE_CAPACITY);
+    let mut summary = ImportSummary::default();
+    let (queue, paths) = sync_channel(QUEUE_CAPACITY);
     let (results, done) = sync_channel(QUEUE_CAPACITY);
     let paths = Arc::new(Mutex::new(paths));
-    std::thread::scope(|s| {
-        for _ in 0..parallel {
+    let end = std::thread::scope(|scope| {
+        for _ in 0..args.parallel {
             let (paths, results) = (paths.clone(), results.clone());
-            s.spawn(move || run_worker(uploader, &paths, &results));
+            scope.spawn(move || ImportUploader { args, client: None }.run(&paths, &results));
         }
+        // Only the workers hold these ends. If the node or the record fails, `done` is dropped,
+        // which ends the workers, and then the walk.
         drop((paths, results));
-        let walking = s.spawn(move || {
-            while let Some(path) = walk.next() {
-                // The workers exit early once the result receiver is dropped.
-                if path_sender.send(path).is_err() {
-                    break;
-                }
-            }
-            walk
-        });
-        let end = tally.collect_results(done, record);
-        match walking.join() {
-            Ok(walk) => (tally, end, walk),
-            Err(panic) => std::panic::resume_unwind(panic),
-        }
-    })
+        scope.spawn(|| walk.run(queue));
+        summary.collect_results(done, &mut record)
+    });
+    summary.failed.extend(walk.failed);
+    summary.print(walk.skipped);
+    end?;
+    let what = match summary.failed.len() {
+        0 => return Ok(()),
+        1 => "one file was not added".to_owned(),
+        n => format!("{n} files were not added"),
+    };
+    let hint = "run the command again; with --record it skips the files already added";
+    Err(CommandError::failed(what).hint(hint))
 }
 
 /// The totals of an import.
 #[derive(Debug, Default)]
 struct ImportSummary {
     added: u64,
-    skipped: u64,
     failed: Vec<(PathBuf, CommandError)>,
 }
 
@@ -461,7 +398,7 @@ impl ImportSummary {
         Ok(())
     }
 
-    fn print(&self) {
+    fn print(&self, known: u64) {
         for (path, failure) in &self.failed {
             let path = path.display().to_string();
             match failure.what.contains(&path) {
@@ -469,7 +406,7 @@ impl ImportSummary {
                 false => print_note(format!("failed: {path}: {failure}")),
             }
         }
-        let (added, known, failed) = (self.added, self.skipped, self.failed.len());
+        let (added, failed) = (self.added, self.failed.len());
         print_note(format!(
             "{added} added, {known} known from the record, {failed} failed"
         ));

@@ -96,19 +96,14 @@ fn list(args: &OutputArgs) -> CommandResult<()> {
     }
     let mut rows = Vec::new();
     for member in &members {
-        rows.extend(
-            member
-                .entries
-                .iter()
-                .map(|(key, value)| (member, key, value)),
-        );
+        rows.extend(member.entries.iter().map(|entry| (member, entry)));
     }
     TextTable::new(&rows)
         .column("NODE", |(member, ..)| match member.alive {
             true => member.name.clone(),
             false => format!("{} (unreachable)", member.name),
         })
-        .column("KEY", |(_, key, _)| key)
-        .column("VALUE", |(.., value)| value)
+        .column("KEY", |(_, (key, _))| key)
+        .column("VALUE", |(_, (_, value))| value)
         .print()
 }

@@ -87,32 +87,29 @@ pub(super) fn why(args: &PathArgs) -> CommandResult<()> {
     print_notes(&report)
 }
 
+/// Sets the rule for a path, and prints how much of its content is here.
 fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
     let mut client = args.show.connect()?;
     let PathRequest { volume, path } = resolve_target(&mut client, &args.path, &args.volume)?;
-    client.call(&PinCommand { volume, path, kept })
+    let report = client.call(&PinCommand { volume, path, kept })?;
+    args.show.print(&report, |it| {
+        let files = format_count(it.files, "large file", "large files");
+        let (here, all) = (format_bytes(it.bytes_here), format_bytes(it.bytes));
+        print_line(format!("{files}, {here} of {all} here"))
+    })?;
+    Ok(report)
 }
 
 pub(super) fn pin(args: &PathArgs) -> CommandResult<()> {
-    print_pin_report(args, &set_rule(args, Some(true))?)
+    set_rule(args, Some(true)).map(|_report| ())
 }
 
 pub(super) fn unpin(args: &PathArgs) -> CommandResult<()> {
-    print_pin_report(args, &set_rule(args, None)?)
-}
-
-fn print_pin_report(args: &PathArgs, p: &PinReport) -> CommandResult<()> {
-    if args.show.json {
-        return print_json(p);
-    }
-    let files = format_count(p.files, "large file", "large files");
-    let (here, all) = (format_bytes(p.bytes_here), format_bytes(p.bytes));
-    print_line(format!("{files}, {here} of {all} here"))
+    set_rule(args, None).map(|_report| ())
 }
 
 pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
     let p = set_rule(args, Some(false))?;
-    print_pin_report(args, &p)?;
     let Some(first) = p.stays.first() else {
         return Ok(());
     };

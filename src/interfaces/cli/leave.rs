@@ -33,17 +33,13 @@ fn describe_progress(progress: Option<&HandoverProgress>) -> String {
     let Some(progress) = progress else {
         return "waiting for the node to answer".to_owned();
     };
+    let volumes = format_count(progress.volumes, "volume", "volumes");
+    let copies = format_count(progress.files, "copy", "copies");
+    let bytes = format_bytes(progress.bytes);
     let mut line = match (progress.files, progress.volumes) {
         (0, 0) => "checking what is left".to_owned(),
-        (0, count) => format!(
-            "handing over the commits of {}",
-            format_count(count, "volume", "volumes")
-        ),
-        (count, _) => format!(
-            "handing over: {} ({}) left",
-            format_count(count, "copy", "copies"),
-            format_bytes(progress.bytes)
-        ),
+        (0, _) => format!("handing over the commits of {volumes}"),
+        _ => format!("handing over: {copies} ({bytes}) left"),
     };
     if let Some(obstacle) = progress.obstacles.first() {
         line += &format!("; waiting for {obstacle}");

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};
-use super::output::{TextTable, format_time, print_json_list, print_line, print_note, short_id};
+use super::output::{TextTable, format_time, note_names, print_json_list, print_line, short_id};
 use crate::base::duration;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::members::commands::{
@@ -70,12 +70,8 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         return print_line(args.state.call(&request)?);
     }
     let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
-    if !issued.outdated.is_empty() {
-        print_note(format!(
-            "these members refuse connections of read-only members until they are upgraded: {}",
-            issued.outdated.join(", ")
-        ));
-    }
+    let title = "these members refuse connections of read-only members until they are upgraded";
+    note_names(title, &issued.outdated);
     print_line(issued.ticket)
 }
 

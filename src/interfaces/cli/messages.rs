@@ -45,9 +45,8 @@ pub(super) struct ReceiveArgs {
 
 pub(super) fn send(args: SendArgs) -> CommandResult<()> {
     if args.timeout.is_zero() || args.timeout > TIMEOUT_MAX {
-        return Err(CommandError::usage(
-            "--timeout must lie between 1 ms and 100 s",
-        ));
+        let what = "--timeout must lie between 1 ms and 100 s";
+        return Err(CommandError::usage(what));
     }
     let acks = args.acks.unwrap_or(1);
     let report = args.show.call(&SendCommand {
@@ -64,10 +63,8 @@ pub(super) fn send(args: SendArgs) -> CommandResult<()> {
         print_names("not confirmed", &report.unconfirmed)?;
     }
     if count < acks {
-        let what = format!(
-            "{count} of {acks} members confirmed within {:?}",
-            args.timeout
-        );
+        let timeout = args.timeout;
+        let what = format!("{count} of {acks} members confirmed within {timeout:?}");
         let hint = "`cellfs members` shows the connections; a connected member that never \
                     confirms runs an older cellfs and needs an upgrade";
         return Err(CommandError::failed(what).hint(hint));

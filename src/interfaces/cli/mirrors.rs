@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
-    TextTable, print_json, print_json_list, print_line, print_note, print_raw, short_id,
+    TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
 use crate::control::failure::{CommandError, CommandResult};
@@ -58,12 +58,12 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
     match command {
         MirrorSubcommand::Add(args) => {
             let change = args.show.call(&add_command(&args)?)?;
-            print_change(&change, "added", args.show.json)
+            args.show.print(&change, |it| print_change(it, "added"))
         }
         MirrorSubcommand::Remove { mirror, show } => {
             let mirror = SecretText(mirror);
             let change = show.call(&RemoveMirrorCommand { mirror })?;
-            print_change(&change, "removed", show.json)
+            show.print(&change, |it| print_change(it, "removed"))
         }
         MirrorSubcommand::List(show) => {
             let mirrors = show.call(&StatusCommand)?.mirrors;
@@ -101,10 +101,7 @@ fn add_command(args: &AddMirrorArgs) -> CommandResult<AddMirrorCommand> {
     })
 }
 
-fn print_change(change: &MirrorChange, verb: &str, json: bool) -> CommandResult<()> {
-    if json {
-        return print_json(change);
-    }
+fn print_change(change: &MirrorChange, verb: &str) -> CommandResult<()> {
     let mirror = &change.mirror;
     let (id, url, volume) = (&mirror.id, &mirror.url, &mirror.volume);
     print_line(format!("{verb} mirror {id} of volume {volume}: {url}"))?;
@@ -115,12 +112,8 @@ fn print_change(change: &MirrorChange, verb: &str, json: bool) -> CommandResult<
     if let Some(note) = &change.note {
         print_note(format!("Warning: {note}"));
     }
-    if !change.unconfirmed.is_empty() {
-        let names = change.unconfirmed.join(", ");
-        print_note(format!(
-            "Note: these members have not confirmed yet: {names}"
-        ));
-    }
+    let title = "Note: these members have not confirmed yet";
+    note_names(title, &change.unconfirmed);
     Ok(())
 }
 

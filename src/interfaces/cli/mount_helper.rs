@@ -75,11 +75,10 @@ pub(super) fn translate_args(words: &[OsString]) -> CommandResult<Option<Vec<OsS
     if !NO_VOLUME.iter().any(|n| volume == OsStr::new(n)) {
         out.extend(["--volume".into(), volume.to_owned()]);
     }
-    for word in lists
-        .iter()
-        .flat_map(|l| l.as_bytes().split(|b| *b == b','))
-    {
-        out.extend(translate_option(word, sloppy)?);
+    for list in &lists {
+        for word in list.as_bytes().split(|b| *b == b',') {
+            out.extend(translate_option(word, sloppy)?);
+        }
     }
     Ok((!fake).then_some(out))
 }
@@ -87,8 +86,7 @@ pub(super) fn translate_args(words: &[OsString]) -> CommandResult<Option<Vec<OsS
 /// Translates an item of the option list.
 fn translate_option(word: &[u8], sloppy: bool) -> CommandResult<Vec<OsString>> {
     let text = String::from_utf8_lossy(word);
-    let (key, value) = text.split_once('=').unwrap_or((&text, ""));
-    let key = key.replace('_', "-");
+    let key = text.split('=').next().unwrap_or_default().replace('_', "-");
     if let Some(flag) = mount_flag(&key) {
         // A switch, whose value is optional.
         if flag.is_require_equals_set() {
@@ -101,7 +99,7 @@ fn translate_option(word: &[u8], sloppy: bool) -> CommandResult<Vec<OsString>> {
         let value = OsString::from_vec(value.to_vec());
         return Ok(vec![format!("--{key}").into(), value]);
     }
-    if value.is_empty() && text.is_empty() {
+    if text.is_empty() {
         return Ok(Vec::new());
     }
     match MountOptions::default().set(&text) {

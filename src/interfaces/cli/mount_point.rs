@@ -85,9 +85,8 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
         |why: &str| CommandError::failed(format!("cannot remount {}: {why}", dir.display()));
     let name = quoted(dir);
     if !is_cellfs_mount(dir) {
-        return Err(
-            failure("no cellfs folder is mounted there").hint(format!("cellfs mount {name}"))
-        );
+        let hint = format!("cellfs mount {name}");
+        return Err(failure("no cellfs folder is mounted there").hint(hint));
     }
     let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
     flags.set(MountFlags::RDONLY, options.read_only);
@@ -116,14 +115,12 @@ pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
         }
         detach_dead_mount(&dir)?;
     }
+    let (shown, name) = (dir.display(), quoted(&dir));
     if is_cellfs_mount(&dir) {
         // A second mount would hide the first, and an unmount could hit the wrong mount.
-        return Err(
-            CommandError::failed(format!("{} is mounted already", dir.display()))
-                .hint(format!("cellfs umount {}", quoted(&dir))),
-        );
+        let failure = CommandError::failed(format!("{shown} is mounted already"));
+        return Err(failure.hint(format!("cellfs umount {name}")));
     }
-    let (shown, name) = (dir.display(), quoted(&dir));
     let (what, hint) = match std::fs::metadata(&dir) {
         Ok(m) if m.is_dir() => return Ok(dir),
         Ok(_) => (
@@ -134,7 +131,7 @@ pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
             format!("{shown} does not exist"),
             format!("mkdir -p {name}"),
         ),
-        Err(e) if is_not_connected(&e) => (
+        Err(e) if matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => (
             format!("a dead mount of another file system is on {shown}"),
             format!("umount -l {name}"),
         ),
@@ -151,29 +148,19 @@ pub(super) fn canonical_mount_point(dir: &Path) -> PathBuf {
         _ => None,
     };
     match by_parent {
-        Some(p) if top_mount(&p).is_some() => p,
-        other => dir
-            .canonicalize()
-            .unwrap_or_else(|_| other.unwrap_or_else(|| dir.clone())),
+        Some(p) if !mounts_on(&p).is_empty() => p,
+        other => dir.canonicalize().ok().or(other).unwrap_or(dir),
     }
 }
 
 /// Returns whether the topmost mount on `dir` is a cellfs mount.
 pub(super) fn is_cellfs_mount(dir: &Path) -> bool {
-    top_mount(dir).is_some_and(|fs| fs == FS_TYPE)
+    mounts_on(dir).pop().is_some_and(|fs| fs == FS_TYPE)
 }
 
 /// Returns whether `dir` has a cellfs mount whose node has died.
 pub(super) fn is_dead(dir: &Path) -> bool {
     is_cellfs_mount(dir) && dead_mount::is_dead(dir)
-}
-
-fn is_not_connected(e: &io::Error) -> bool {
-    matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))
-}
-
-fn top_mount(dir: &Path) -> Option<String> {
-    mounts_on(dir).pop()
 }
 
 /// File system types of the mounts on a folder, the topmost last.
@@ -185,11 +172,9 @@ fn mounts_on(dir: &Path) -> Vec<String> {
 /// Lazily unmounts the topmost mount, even if busy.
 pub(super) fn detach_dead_mount(dir: &Path) -> CommandResult<()> {
     let cannot = |why: &dyn std::fmt::Display| {
-        CommandError::failed(format!(
-            "the dead mount on {} cannot be detached: {why}",
-            dir.display()
-        ))
-        .hint(format!("sudo umount -l {}", quoted(dir)))
+        let shown = dir.display();
+        let what = format!("the dead mount on {shown} cannot be detached: {why}");
+        CommandError::failed(what).hint(format!("sudo umount -l {}", quoted(dir)))
     };
     match unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
         Ok(()) => return Ok(()),

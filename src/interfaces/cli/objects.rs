@@ -14,7 +14,9 @@ use clap::{Args, Subcommand};
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::atomic_file::AtomicOutputFile;
 use super::levels::{describe_progress, require_level};
-use super::output::{TextTable, format_time, print_json, print_line, print_note, print_raw};
+use super::output::{
+    TextTable, format_time, note_names, print_json, print_line, print_note, print_raw,
+};
 use super::paths::quoted;
 use crate::base::cid::Cid;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
@@ -155,10 +157,8 @@ fn remove(args: &RemoveArgs) -> CommandResult<()> {
     let object = args.volume.object(args.id)?;
     let mut client = args.show.connect()?;
     let report = change_object(&mut client, &object, ObjectChange::Delete, &args.wait)?;
-    match args.show.json {
-        true => print_json(&report)?,
-        false => print_line(format!("deleted {}", args.id))?,
-    }
+    let as_text = |_: &_| print_line(format!("deleted {}", args.id));
+    args.show.print(&report, as_text)?;
     require_level(&report, LEVEL_HINT)
 }
 
@@ -192,12 +192,8 @@ fn list(args: &ListArgs) -> CommandResult<()> {
     if args.show.json {
         return print_json(&all);
     }
-    if !all.silent.is_empty() {
-        print_note(format!(
-            "the latest changes of these nodes may be missing: {}",
-            all.silent.join(", ")
-        ));
-    }
+    let title = "the latest changes of these nodes may be missing";
+    note_names(title, &all.silent);
     Ok(())
 }
 

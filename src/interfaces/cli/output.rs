@@ -12,6 +12,9 @@ use serde::Serialize;
 use crate::base::calendar::format_utc;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 
+/// Erases the current line of a terminal, for progress that is redrawn in place.
+pub(super) const CLEAR_LINE: &str = "\r\x1b[2K";
+
 /// Prints a line as it is.
 pub(super) fn print_raw(text: impl Display) -> CommandResult<()> {
     let mut out = io::stdout().lock();
@@ -59,6 +62,13 @@ pub(super) fn print_json_list(key: &str, items: &[impl Serialize]) -> CommandRes
 /// Prints a line without control characters to standard error.
 pub(super) fn print_note(text: impl Display) {
     let _ = writeln!(io::stderr(), "{}", sanitize(&text.to_string()));
+}
+
+/// Like [`print_names`], to standard error.
+pub(super) fn note_names(title: &str, names: &[String]) {
+    if !names.is_empty() {
+        print_note(format!("{title}: {}", names.join(", ")));
+    }
 }
 
 /// Asks on standard error, and returns whether the answer is yes.
@@ -139,9 +149,7 @@ pub(super) fn or_text(value: Option<impl Display>, missing: &str) -> String {
 
 /// Replaces control characters, so untrusted text cannot send terminal escapes.
 pub(super) fn sanitize(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { '?' } else { c })
-        .collect()
+    text.replace(char::is_control, "?")
 }
 
 pub(super) fn short_id(id: &str) -> String {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::args::OutputArgs;
 use super::output::{print_json, print_line};
+use super::paths::log_hint;
 use crate::base::readable::format_count;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -33,8 +34,7 @@ fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
     let began = Instant::now();
     let has_ended = || began.elapsed() > RELOCK_TIMEOUT && StateLock::holder(state).is_none();
     let what = "the node ended, and the new one did not come up";
-    let mut failure = CommandError::new(CommandExitCode::Unreachable, what)
-        .hint(format!("its log is {}/log", state.display()));
+    let mut failure = CommandError::new(CommandExitCode::Unreachable, what).hint(log_hint(state));
     while began.elapsed() < START_TIMEOUT {
         std::thread::sleep(Duration::from_millis(20));
         let client = ControlClient::try_connect(state).transpose();

@@ -5,9 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{
-    TextTable, confirm, format_time, or_text, print_json, print_line, print_names,
-};
+use super::output::{TextTable, confirm, format_time, or_text, print_line, print_names};
 use crate::base::duration;
 use crate::base::readable::{format_bytes, format_count};
 use crate::base::retention_policy::RetentionPolicy;
@@ -95,11 +93,7 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
         };
         confirm_loss(&args.show.call(&trial)?)?;
     }
-    let report = args.show.call(&request)?;
-    match args.show.json {
-        true => print_json(&report),
-        false => print_report(&report),
-    }
+    args.show.print(&args.show.call(&request)?, print_report)
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -108,11 +102,8 @@ fn count(number: u64, noun: &str) -> String {
 
 /// Lists what a change of the policy expires, if anything.
 fn describe_loss(loss: &PolicyLoss) -> Option<String> {
-    let (versions, bytes) = (
-        count(loss.versions, "old version"),
-        format_bytes(loss.bytes),
-    );
-    let versions = format!("{versions} of large files ({bytes})");
+    let versions = count(loss.versions, "old version");
+    let versions = format!("{versions} of large files ({})", format_bytes(loss.bytes));
     let refs = format_bytes(loss.ref_bytes) + " of history on other branches and tags";
     let parts = [
         (loss.versions, versions),
@@ -198,10 +189,8 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
         (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs gc"),
     })?;
     if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
-        print_line(format!(
-            "the history is complete from {}",
-            format_time(from)
-        ))?;
+        let from = format_time(from);
+        print_line(format!("the history is complete from {from}"))?;
     }
     for hold in report.history.iter().flat_map(|it| &it.held_by) {
         print_line(hold)?;

@@ -5,15 +5,15 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
 use super::configuration::NodeArgs;
-use super::output::print_note;
-use super::paths::lexical;
+use super::output::{or_text, print_note};
+use super::paths::{lexical, log_hint};
 use super::startup_screen::{StartupScreen, print_ready_info};
 use super::{logging, mount_point};
 use crate::base::config::NodeOptions;
@@ -34,6 +34,8 @@ const DETACHED: &str = "--detached";
 
 /// A larger log is rotated when a node starts.
 const LOG_BYTES_MAX: u64 = 16 << 20;
+/// How long a node whose start has failed may take to end.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a node with validated options.
 ///
@@ -65,18 +67,12 @@ pub(super) struct MountArgs {
     options: Vec<String>,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct ServeArgs {
-    #[command(flatten)]
-    node: NodeArgs,
-}
-
 pub(super) fn mount(args: MountArgs, process: ProcessContext<'_>) -> CommandResult<()> {
     start(&args.node, Some(args.dir), &args.options, process).map_err(redact)
 }
 
-pub(super) fn serve(args: &ServeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    start(&args.node, None, &[], process).map_err(redact)
+pub(super) fn serve(args: &NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
+    start(args, None, &[], process).map_err(redact)
 }
 
 /// Removes tickets and tokens from a failure, which may quote a misplaced argument.
@@ -130,11 +126,13 @@ fn start(
         }
         return attach_to_running(client, options, names_volume, args.foreground);
     }
-    if args.foreground {
-        run_in_foreground(options, args.joining.yes.clone(), process)
-    } else {
-        spawn_background(&options, process)
+    if !args.foreground {
+        return spawn_background(&options, process);
     }
+    logging::start(&options)?;
+    let screen = Arc::new(StartupScreen::new());
+    let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
+    run(options, readiness, process)
 }
 
 /// Passes `--join` to the running node, if there is one.
@@ -160,9 +158,8 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
     };
     let dir = dir.canonicalize().unwrap_or_else(|_| lexical(dir));
     let mounts = client.call(&StatusCommand)?.mounts;
-    Ok(mounts
-        .iter()
-        .any(|m| m.dir == dir && m.volume == options.volume.as_str()))
+    let volume = options.volume.as_str();
+    Ok(mounts.iter().any(|m| m.dir == dir && m.volume == volume))
 }
 
 /// Asks the running node to mount an additional folder.
@@ -193,11 +190,9 @@ fn attach_to_running(
 /// Converts a panic into an error with the exit code for bugs.
 pub(super) fn catch_panic(run: impl FnOnce() -> CommandResult<()>) -> CommandResult<()> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let said = panic
-            .downcast_ref::<String>()
-            .map(String::as_str)
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("no message");
+        let said = panic.downcast_ref::<String>().map(String::as_str);
+        let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
+        let said = said.unwrap_or("no message");
         Err(CommandError::bug(format!("a bug in cellfs: {said}"))
             .hint("please report it, with the log or the output above"))
     })
@@ -210,8 +205,7 @@ fn run(
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     crate::base::descriptors::raise_limit();
-    let run = || (process.daemon)(options, readiness.clone());
-    let done = catch_panic(run);
+    let done = catch_panic(|| (process.daemon)(options, readiness.clone()));
     match &done {
         Ok(()) => readiness.failed(CommandError::failed("the node ended before it was ready")),
         Err(failure) => {
@@ -220,16 +214,6 @@ fn run(
         }
     }
     done
-}
-
-fn run_in_foreground(
-    options: NodeOptions,
-    yes: Option<String>,
-    process: ProcessContext<'_>,
-) -> CommandResult<()> {
-    logging::start(&options)?;
-    let readiness = ReadinessReporter::new(Arc::new(StartupScreen::new()), yes);
-    run(options, readiness, process)
 }
 
 /// Runs the node after a restart. No starter is waiting, so events go to the log.
@@ -249,12 +233,9 @@ fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> Comma
         }
     }
     logging::start(&options)?;
-    std::env::set_current_dir("/").map_err(|e| CommandError::failed(format!("/: {e}")))?;
-    run(
-        options,
-        ReadinessReporter::new(Arc::new(LoggingStartupListener), None),
-        process,
-    )
+    leave_working_dir()?;
+    let readiness = ReadinessReporter::new(Arc::new(LoggingStartupListener), None);
+    run(options, readiness, process)
 }
 
 /// Runs the node in the background child of `cellfs mount`.
@@ -266,17 +247,17 @@ fn run_detached(
     let pipe = StartupPipe::from_stdin()
         .map_err(|e| CommandError::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
     let readiness = ReadinessReporter::new(Arc::new(pipe), yes);
-    let report = |f: CommandError| {
-        readiness.failed(f.clone());
-        f
-    };
-    logging::start(&options).map_err(report)?;
+    let report = |failure: &CommandError| readiness.failed(failure.clone());
+    logging::start(&options).inspect_err(report)?;
     // `setsid` fails only for a process group leader, and a new child is never a leader.
     let _ = rustix::process::setsid();
-    std::env::set_current_dir("/")
-        .map_err(|e| CommandError::failed(format!("/: {e}")))
-        .map_err(report)?;
+    leave_working_dir().inspect_err(report)?;
     run(options, readiness, process)
+}
+
+/// A background node must not keep the file system of its starter's directory busy.
+fn leave_working_dir() -> CommandResult<()> {
+    std::env::set_current_dir("/").map_err(|e| CommandError::failed(format!("/: {e}")))
 }
 
 /// Spawns the node as a child process and waits for readiness.
@@ -284,44 +265,35 @@ fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> Comma
     let log = log_file(&options.state)?;
     let cannot = |e: io::Error| CommandError::failed(format!("the node cannot be started: {e}"));
     let (mut watch, line) = StartupWatcher::pair().map_err(cannot)?;
-    let mut child = (process.respawn)(&child_args(process.args))
-        .and_then(|mut command| {
-            // Pass secrets through the environment, because every local user can read arguments.
-            if let Some(token) = &options.token {
-                command.env("CELLFS_TOKEN", token);
-            }
-            if !options.join.is_empty() {
-                command.env("CELLFS_JOIN", options.join.join(","));
-            }
-            command
-                .stdin(Stdio::from(line))
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .spawn()
-        })
-        .map_err(cannot)?;
+    let mut command = (process.respawn)(&child_args(process.args)).map_err(cannot)?;
+    // Pass secrets through the environment, because every local user can read arguments.
+    if let Some(token) = &options.token {
+        command.env("CELLFS_TOKEN", token);
+    }
+    if !options.join.is_empty() {
+        command.env("CELLFS_JOIN", options.join.join(","));
+    }
+    command.stdout(log.try_clone().map_err(cannot)?).stderr(log);
+    let mut child = command.stdin(line).spawn().map_err(cannot)?;
+    // The command holds the child's end of the socket, which would hide the child's exit.
+    drop(command);
     let screen = StartupScreen::new();
-    loop {
-        let event = watch.next_event().map_err(cannot)?;
-        if let Some(event) = &event {
-            screen.notify(event);
-        }
+    while let Some(event) = watch.next_event().map_err(cannot)? {
+        screen.notify(&event);
         match event {
-            Some(StartupEvent::Ready(_)) => return Ok(()),
-            Some(StartupEvent::Failed(failure)) => {
-                let _ = wait_for_exit(&mut child, Duration::from_secs(10));
-                let log = || Some(log_hint(&options.state));
-                let hint = failure.hint.or_else(log);
-                return Err(CommandError { hint, ..failure });
+            StartupEvent::Ready(_) => return Ok(()),
+            StartupEvent::Failed(mut failure) => {
+                wait_for_exit(&mut child);
+                failure.hint.get_or_insert_with(|| log_hint(&options.state));
+                return Err(failure);
             }
-            Some(StartupEvent::Confirm { code }) => {
-                let confirmed = screen.confirm_code(&code);
-                watch.reply(confirmed).map_err(cannot)?;
+            StartupEvent::Confirm { code } => {
+                watch.reply(screen.confirm_code(&code)).map_err(cannot)?;
             }
-            Some(_) => {}
-            None => return Err(early_exit_error(&mut child, &options.state)),
+            _ => {}
         }
     }
+    Err(early_exit_error(&mut child).hint(log_hint(&options.state)))
 }
 
 /// Returns the child's arguments, without tokens and tickets.
@@ -336,13 +308,11 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
             break;
         }
         let text = word.to_string_lossy();
-        if SECRET.contains(&text.as_ref()) {
-            words.next();
-        } else if !SECRET
-            .iter()
-            .any(|s| text.strip_prefix(s).is_some_and(|v| v.starts_with('=')))
-        {
-            copy.push(word.clone());
+        match text.split_once('=') {
+            // The value is the next word.
+            None if SECRET.contains(&&*text) => _ = words.next(),
+            Some((flag, _)) if SECRET.contains(&flag) => {}
+            _ => copy.push(word.clone()),
         }
     }
     copy.insert(copy.len().min(1), DETACHED.into());
@@ -350,33 +320,21 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
 }
 
 /// Builds the error for a node that exited without reporting an outcome.
-fn early_exit_error(child: &mut Child, state: &Path) -> CommandError {
-    let how = wait_for_exit(child, Duration::from_secs(10)).map_or_else(
-        || "it closed the startup socket".to_owned(),
-        |s| s.to_string(),
-    );
-    let code = wait_for_exit(child, Duration::ZERO).and_then(|s| s.code());
+fn early_exit_error(child: &mut Child) -> CommandError {
+    let status = wait_for_exit(child);
+    let how = or_text(status, "it closed the startup socket");
+    let code = status.and_then(|status| status.code());
     let code = code.and_then(|n| u8::try_from(n).ok()).filter(|n| *n != 0);
     let code = code.map_or(CommandExitCode::Failed, CommandExitCode::from);
     CommandError::new(code, format!("the node ended before it was ready ({how})"))
-        .hint(log_hint(state))
 }
 
-fn log_hint(state: &Path) -> String {
-    format!("its log is {}/log", state.display())
-}
-
-fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
+fn wait_for_exit(child: &mut Child) -> Option<ExitStatus> {
     let begin = Instant::now();
-    loop {
-        match child.try_wait() {
-            Ok(Some(status)) => return Some(status),
-            Ok(None) if begin.elapsed() < timeout => {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            _ => return None,
-        }
+    while child.try_wait().ok()?.is_none() && begin.elapsed() < EXIT_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(5));
     }
+    child.try_wait().ok()?
 }
 
 fn log_file(state: &Path) -> CommandResult<File> {

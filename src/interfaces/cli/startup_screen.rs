@@ -5,12 +5,12 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::output::{confirm, or_text, print_line, print_note, print_raw};
+use super::output::{CLEAR_LINE, confirm, or_text, print_line, print_note, print_raw};
 use super::paths::quoted;
 use crate::base::readable::format_bytes;
+use crate::base::sync::lock;
 use crate::control::failure::CommandResult;
-use crate::control::readiness::SyncProgress;
-use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
+use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener, SyncProgress};
 
 /// Delay before showing progress.
 const INITIAL_DELAY: Duration = Duration::from_millis(250);
@@ -41,11 +41,7 @@ impl RateMeter {
         while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > RATE_WINDOW) {
             self.0.pop_front();
         }
-        let due = self
-            .0
-            .back()
-            .is_none_or(|(t, _)| now - *t >= RATE_WINDOW / 16);
-        if due {
+        if (self.0.back()).is_none_or(|(t, _)| now - *t >= RATE_WINDOW / 16) {
             self.0.push_back((now, bytes));
         }
         let (first, before) = *self.0.front()?;
@@ -64,28 +60,21 @@ impl StartupScreen {
     }
 
     fn draw(&self, p: &SyncProgress) {
-        let (Ok(mut drawn), Ok(mut meter)) = (self.drawn.lock(), self.meter.lock()) else {
-            return;
-        };
-        let rate = meter.record(Instant::now(), p.bytes_done);
+        let mut drawn = lock(&self.drawn);
+        let rate = lock(&self.meter).record(Instant::now(), p.bytes_done);
         let due = drawn.map_or(self.begin + INITIAL_DELAY, |d| d + REDRAW_INTERVAL);
         if Instant::now() < due || !io::stderr().is_terminal() {
             return;
         }
         *drawn = Some(Instant::now());
-        let _ = write!(
-            io::stderr(),
-            "\r\x1b[2Ksyncing: {}",
-            describe_fetch(p, rate)
-        );
+        let text = describe_fetch(p, rate);
+        let _ = write!(io::stderr(), "{CLEAR_LINE}syncing: {text}");
     }
 
     /// Erases the progress line before further output.
     fn clear(&self) {
-        if let Ok(mut drawn) = self.drawn.lock()
-            && drawn.take().is_some()
-        {
-            let _ = write!(io::stderr(), "\r\x1b[2K");
+        if lock(&self.drawn).take().is_some() {
+            let _ = write!(io::stderr(), "{CLEAR_LINE}");
         }
     }
 }
@@ -97,28 +86,21 @@ pub(super) fn describe_fetch(p: &SyncProgress, rate: Option<u64>) -> String {
         return "waiting for the object count".to_owned();
     };
     let rate = rate.map_or_else(String::new, |r| format!(", {}/s", format_bytes(r)));
-    format!(
-        "{percent}%, {done} of {} objects, {}{rate}",
-        p.objects_total,
-        format_bytes(p.bytes_done)
-    )
+    let (total, bytes) = (p.objects_total, format_bytes(p.bytes_done));
+    format!("{percent}%, {done} of {total} objects, {bytes}{rate}")
 }
 
 impl StartupListener for StartupScreen {
     fn notify(&self, event: &StartupEvent) {
+        if let StartupEvent::Sync(progress) = event {
+            return self.draw(progress);
+        }
+        self.clear();
         match event {
-            StartupEvent::Sync(p) => self.draw(p),
-            StartupEvent::Note { text } => {
-                self.clear();
-                print_note(text);
-            }
-            StartupEvent::Ready(ready) => {
-                self.clear();
-                let _ = print_ready_info(ready);
-            }
-            // The command prints the error on exit.
-            StartupEvent::Failed(_) => self.clear(),
-            StartupEvent::Confirm { .. } => {}
+            StartupEvent::Note { text } => print_note(text),
+            StartupEvent::Ready(ready) => _ = print_ready_info(ready),
+            // The command prints a failure on exit.
+            _ => {}
         }
     }
 

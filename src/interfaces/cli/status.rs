@@ -72,10 +72,8 @@ fn print_node(status: &NodeStatus) -> CommandResult<()> {
     print_fact("node", format!("{} ({})", status.node, status.name))?;
     print_fact("cell", &status.cell)?;
     print_fact("listen", &status.listen)?;
-    print_fact(
-        "process",
-        format!("{}, cellfs {}", status.pid, status.version),
-    )?;
+    let process = format!("{}, cellfs {}", status.pid, status.version);
+    print_fact("process", process)?;
     if let Some(free) = status.free_bytes {
         print_fact("disk", format!("{} free", format_bytes(free)))?;
     }

@@ -117,10 +117,8 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
         let volume = or_text(token.volume.as_ref(), "*");
         print_note(format!("volume {volume} has no /{} yet", token.path));
     }
-    note_members(
-        &response.unreached,
-        "the token works there after they reconnect",
-    );
+    let consequence = "the token works there after they reconnect";
+    note_members(&response.unreached, consequence);
     note_members(&response.outdated, "the token works there after an upgrade");
     if args.show.json {
         let mut value = json!(token);
@@ -134,15 +132,10 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
 fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     let response = show.call(&RevokeTokenCommand { name })?;
     let name = &changed_token(&response)?.name;
-    note_members(
-        &response.unreached,
-        "they accept the token until they reconnect",
-    );
-    if show.json {
-        let report = json!({ "name": name, "unreached": response.unreached });
-        return print_json(&report);
-    }
-    print_line(format!("revoked {name}"))
+    let consequence = "they accept the token until they reconnect";
+    note_members(&response.unreached, consequence);
+    let report = json!({ "name": name, "unreached": response.unreached });
+    show.print(&report, |_| print_line(format!("revoked {name}")))
 }
 
 fn note_members(names: &[String], consequence: &str) {

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::args::OutputArgs;
-use super::output::{or_text, print_json, print_line};
+use super::output::{or_text, print_line};
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
@@ -27,18 +27,17 @@ pub(super) struct RateArgs {
 }
 
 pub(super) fn pause(args: &OutputArgs) -> CommandResult<()> {
-    print_pause(&args.call(&TrafficCommand::Pause(true))?, args.json)
+    args.print(&args.call(&TrafficCommand::Pause(true))?, print_pause)
 }
 
 pub(super) fn resume(args: &OutputArgs) -> CommandResult<()> {
-    print_pause(&args.call(&TrafficCommand::Pause(false))?, args.json)
+    args.print(&args.call(&TrafficCommand::Pause(false))?, print_pause)
 }
 
-fn print_pause(report: &TrafficReport, json: bool) -> CommandResult<()> {
-    match (json, report.paused) {
-        (true, _) => print_json(report),
-        (false, true) => print_line("paused: writes stay on this node until: cellfs resume"),
-        (false, false) => print_line("resumed"),
+fn print_pause(report: &TrafficReport) -> CommandResult<()> {
+    match report.paused {
+        true => print_line("paused: writes stay on this node until: cellfs resume"),
+        false => print_line("resumed"),
     }
 }
 
@@ -60,19 +59,13 @@ pub(super) fn rate(args: &RateArgs) -> CommandResult<()> {
     if limits != old {
         report = client.call(&TrafficCommand::Limit(limits))?;
     }
-    match args.show.json {
-        true => print_json(&report),
-        false => print_line(describe_limits(report.limits)),
-    }
+    let as_text = |it: &TrafficReport| print_line(describe_limits(it.limits));
+    args.show.print(&report, as_text)
 }
 
 pub(super) fn describe_limits(limits: RateLimits) -> String {
-    let [upload, download] = [limits.upload, limits.download].map(|it| {
-        it.map_or_else(
-            || "no limit".to_owned(),
-            |rate| format!("{}/s", format_bytes(rate)),
-        )
-    });
+    let describe = |rate: Option<u64>| or_text(rate.map(|it| format_bytes(it) + "/s"), "no limit");
+    let (upload, download) = (describe(limits.upload), describe(limits.download));
     let scope = match (limits.upload.or(limits.download), limits.limit_local) {
         (None, _) => "",
         (Some(_), true) => "; also on the local network",
@@ -95,10 +88,8 @@ fn describe_backlog(backlog: &Backlog) -> String {
     if backlog.rate > 0 && backlog.bytes_left > 0 {
         let seconds = backlog.bytes_left.div_ceil(backlog.rate);
         let bound = or_text(backlog.more_may_follow.then_some("at least "), "");
-        text += &format!(
-            ", {}/s, {bound}{seconds} s left",
-            format_bytes(backlog.rate)
-        );
+        let rate = format_bytes(backlog.rate);
+        text += &format!(", {rate}/s, {bound}{seconds} s left");
     }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
     text

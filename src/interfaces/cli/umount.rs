@@ -9,7 +9,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::StateArgs;
 use super::mount_point::{canonical_mount_point, detach_dead_mount, is_cellfs_mount, is_dead};
-use super::paths::quoted;
+use super::paths::{log_hint, quoted};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
@@ -46,15 +46,12 @@ pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
             Ok(()) => return Ok(()),
             Err(failure) => failure,
         },
-        None if is_cellfs_mount(&dir) => CommandError::new(
-            CommandExitCode::Unreachable,
-            format!(
-                "{} belongs to a node on another state than {}",
-                dir.display(),
-                state.display()
-            ),
-        )
-        .hint(format!("cellfs umount {} --state DIR", quoted(&dir))),
+        None if is_cellfs_mount(&dir) => {
+            let (shown, state) = (dir.display(), state.display());
+            let what = format!("{shown} belongs to a node on another state than {state}");
+            let hint = format!("cellfs umount {} --state DIR", quoted(&dir));
+            CommandError::new(CommandExitCode::Unreachable, what).hint(hint)
+        }
         None => CommandError::failed(format!("{} is not a cellfs mount", dir.display()))
             .hint("cellfs status lists the mounted folders"),
     };
@@ -82,10 +79,8 @@ pub(super) fn stop_node(
     // The node's other files, such as its log, keep the disk busy until the process ends. A timeout
     // is no error, because the id names another process if the node has its own pid namespace.
     if let Some(process) = process {
-        let _ = poll(
-            &mut [PollFd::new(&process, PollFlags::IN)],
-            Some(&EXIT_TIMEOUT),
-        );
+        let exit = PollFd::new(&process, PollFlags::IN);
+        let _ = poll(&mut [exit], Some(&EXIT_TIMEOUT));
     }
     Ok(())
 }
@@ -95,11 +90,9 @@ fn wait_for_lock_release(state: &Path) -> CommandResult<()> {
     let begin = Instant::now();
     while let Some(pid) = StateLock::holder(state) {
         if begin.elapsed() > SHUTDOWN_TIMEOUT {
-            return Err(CommandError::failed(format!(
-                "the node (process {pid}) has not ended after {} s",
-                SHUTDOWN_TIMEOUT.as_secs()
-            ))
-            .hint(format!("its log is {}/log", state.display())));
+            let seconds = SHUTDOWN_TIMEOUT.as_secs();
+            let what = format!("the node (process {pid}) has not ended after {seconds} s");
+            return Err(CommandError::failed(what).hint(log_hint(state)));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

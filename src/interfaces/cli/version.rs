@@ -20,10 +20,10 @@ pub(super) fn run(args: &VersionArgs) -> CommandResult<()> {
     let version = env!("CARGO_PKG_VERSION");
     if args.json {
         return print_json(&serde_json::json!({
-                    "version": version,
-                    "control": PROTOCOL_VERSION,
-                    "peer": PEER_PROTOCOL,
-                    "disk": BTreeMap::from_iter(DISK.iter().copied()),
+            "version": version,
+            "control": PROTOCOL_VERSION,
+            "peer": PEER_PROTOCOL,
+            "disk": BTreeMap::from_iter(DISK.iter().copied()),
         }));
     }
     print_line(format!("cellfs {version}"))?;

@@ -64,10 +64,8 @@ fn in_volume(
         }
     }
     if path.is_absolute() {
-        return Err(
-            CommandError::failed(format!("{} is in no mounted folder", path.display()))
-                .hint("cellfs status lists the mounted folders"),
-        );
+        let what = format!("{} is in no mounted folder", path.display());
+        return Err(CommandError::failed(what).hint("cellfs status lists the mounted folders"));
     }
     Ok((None, to_volume_path(path)?))
 }
@@ -79,17 +77,12 @@ pub(super) fn resolve_path(
     volume: &VolumeArgs,
 ) -> CommandResult<PathRequest> {
     let named = volume.name()?;
-    if named.is_some() && path.is_relative() {
-        return Ok(PathRequest {
-            volume: named,
-            path: to_volume_path(path)?,
-        });
-    }
-    let (volume, path) = in_volume(path, &client.call(&StatusCommand)?.mounts)?;
-    Ok(PathRequest {
-        volume: volume.or(named),
-        path,
-    })
+    let (mounted, path) = match named.is_some() && path.is_relative() {
+        true => (None, to_volume_path(path)?),
+        false => in_volume(path, &client.call(&StatusCommand)?.mounts)?,
+    };
+    let volume = mounted.or(named);
+    Ok(PathRequest { volume, path })
 }
 
 /// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path

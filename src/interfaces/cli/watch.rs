@@ -230,11 +230,7 @@ fn describe(event: &CellEvent) -> String {
             words.extend(member.reason.clone());
             let state = member.state.iter().flatten();
             words.extend(state.map(|(key, value)| format!("{key}={value}")));
-            words.extend(
-                member
-                    .free_bytes
-                    .map(|n| format!("{} free", format_bytes(n))),
-            );
+            words.extend(member.free_bytes.map(|n| format_bytes(n) + " free"));
             (words.join(" "), false)
         }
     };

@@ -7,6 +7,8 @@ use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
+use super::pkt::invalid;
+
 /// Compressed bytes per decoding step. Bounds the expansion of a compression bomb.
 const GUNZIP_STEP_BYTES: usize = 4 << 10;
 
@@ -63,26 +65,22 @@ impl GitRequestBody {
         let before = self.ready.len();
         while self.ready.len() == before && !self.ended {
             if self.raw.is_empty() {
-                match self.body.frame().await {
-                    Some(frame) => {
-                        let frame = frame.map_err(io::Error::other)?;
-                        self.raw = frame.into_data().unwrap_or_default();
-                    }
-                    None => {
-                        self.ended = true;
-                        if let Some(mut gzip) = self.gzip.take() {
-                            gzip.try_finish()?;
-                            self.ready.extend_from_slice(gzip.get_ref());
-                        }
+                if let Some(frame) = self.body.frame().await {
+                    let frame = frame.map_err(io::Error::other)?;
+                    self.raw = frame.into_data().unwrap_or_default();
+                } else {
+                    self.ended = true;
+                    if let Some(mut gzip) = self.gzip.take() {
+                        gzip.try_finish()?;
+                        self.ready.extend_from_slice(gzip.get_ref());
                     }
                 }
             }
             self.step()?;
         }
         let got = u64::try_from(self.ready.len() - before).unwrap_or(u64::MAX);
-        self.left = self.left.checked_sub(got).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "the request is too large")
-        })?;
+        let left = self.left.checked_sub(got);
+        self.left = left.ok_or_else(|| invalid("the request is too large"))?;
         Ok(())
     }
 
@@ -95,10 +93,7 @@ impl GitRequestBody {
         let n = self.raw.len().min(GUNZIP_STEP_BYTES);
         let taken = gzip.write(self.raw.get(..n).unwrap_or_default())?;
         if taken == 0 && n > 0 {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "bytes after the end of gzip",
-            ));
+            return Err(invalid("bytes after the end of gzip"));
         }
         self.raw.advance(taken);
         gzip.flush()?;

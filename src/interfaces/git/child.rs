@@ -4,7 +4,6 @@
 //! closes stdin, refuses the hooks and then kills the group.
 
 use std::io;
-use std::path::Path;
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -15,13 +14,12 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::timeout;
 
 use super::body::GitRequestBody;
 use super::session::PushSession;
-use super::{GitGateway, hook};
 use crate::base::sync::lock;
 use crate::interfaces::http::{QUEUED_BUFFERS, STALL_TIMEOUT};
-use crate::services::volumes::git_setup;
 
 /// Delay between shutdown steps: closed stdin, SIGTERM, SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
@@ -30,42 +28,20 @@ const LINGER: Duration = Duration::from_secs(10);
 /// Size of a read from git.
 const READ_BYTES: usize = 64 << 10;
 
-/// The arguments and resources of a git process.
-pub(super) struct GitInvocation<'a> {
-    pub(super) args: &'a [&'a str],
-    pub(super) repo: &'a Path,
-    /// The client's `Git-Protocol`.
-    pub(super) protocol: Option<&'a str>,
-    /// For a push: the gateway that the hooks call, and the push session.
-    pub(super) push: Option<(&'a GitGateway, PushSession)>,
-    pub(super) permit: OwnedSemaphorePermit,
-}
-
 /// The stdout of git, followed by an error if git fails.
 pub(super) type GitOutput = Receiver<io::Result<Bytes>>;
 
 /// Spawns git. Dropping the output terminates the process.
 pub(super) fn start(
-    run: GitInvocation<'_>,
+    command: std::process::Command,
     input: Option<GitRequestBody>,
+    permit: OwnedSemaphorePermit,
+    push: Option<PushSession>,
 ) -> io::Result<GitOutput> {
-    let mut command = git_setup::git();
-    command
-        .args(run.args)
-        .arg(run.repo)
+    let mut child = Command::from(command)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    if let Some(protocol) = run.protocol {
-        command.env("GIT_PROTOCOL", protocol);
-    }
-    let push = run.push.map(|(gateway, session)| {
-        command.env(hook::ENV_DIR, &gateway.hook_socket);
-        command.env(git_setup::ENV_PROGRAM, &gateway.hook_program);
-        command.env(hook::ENV_PUSH, session.key());
-        session
-    });
-    let mut child = Command::from(command)
+        .stderr(Stdio::piped())
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
@@ -73,17 +49,13 @@ pub(super) fn start(
         tokio::spawn(log(stderr));
     }
     let (send, output) = channel(QUEUED_BUFFERS);
-    let group = child
-        .id()
-        .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let group = GitProcessGroup { child, group, push };
+    let group = GitProcessGroup { child, push };
     tokio::spawn(async move {
-        let kept = run.permit;
         if let Err(error) = drive(group, input, &send).await {
             tracing::debug!(%error, "git process failed or was aborted");
-            let _ = tokio::time::timeout(LINGER, send.send(Err(error))).await;
+            let _ = timeout(LINGER, send.send(Err(error))).await;
         }
-        drop(kept);
+        drop(permit);
     });
     Ok(output)
 }
@@ -91,33 +63,30 @@ pub(super) fn start(
 /// A git process and any child processes.
 struct GitProcessGroup {
     child: Child,
-    group: Option<Pid>,
     push: Option<PushSession>,
 }
 
 impl GitProcessGroup {
     /// Terminates the group. The caller has already closed stdin.
-    async fn terminate(mut self, stdout: Option<ChildStdout>) {
+    async fn terminate(mut self, mut stdout: ChildStdout) {
         let push = self.push.take().and_then(PushSession::stop);
         if push.is_some() {
             // receive-pack cleans up the quarantine after EOF or a refused hook, but not after a
             // signal. Drain stdout so git can report the failure and exit.
-            let _ = tokio::time::timeout(GRACE, async {
-                if let Some(mut stdout) = stdout {
-                    let _ = tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await;
-                }
+            let ended = async {
+                let _ = tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await;
+                drop(stdout);
                 self.child.wait().await
-            })
-            .await;
+            };
+            let _ = timeout(GRACE, ended).await;
         }
-        if let Some(group) = self.group
-            && matches!(self.child.try_wait(), Ok(None))
+        // The group has the id of git's process, which is not reused before git is reaped.
+        if matches!(self.child.try_wait(), Ok(None))
+            && let Some(id) = self.child.id()
+            && let Some(group) = Pid::from_raw(id.cast_signed())
         {
             let _ = kill_process_group(group, Signal::TERM);
-            if tokio::time::timeout(GRACE, self.child.wait())
-                .await
-                .is_err()
-            {
+            if timeout(GRACE, self.child.wait()).await.is_err() {
                 let _ = kill_process_group(group, Signal::KILL);
                 let _ = self.child.wait().await;
             }
@@ -150,21 +119,20 @@ async fn drive(
     input: Option<GitRequestBody>,
     send: &Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
-    let (stdin, mut stdout) = (group.child.stdin.take(), group.child.stdout.take());
+    let stdin = group.child.stdin.take();
+    let mut stdout = group.child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
     let done = {
         let activity = StallDetector(Mutex::new(Instant::now()));
         let feed = feed(input, stdin, &activity);
-        let drain = drain(stdout.as_mut(), send, &activity);
+        let drain = drain(&mut stdout, send, &activity);
         tokio::pin!(feed, drain);
         let mut fed = false;
         let done = loop {
             tokio::select! {
-                done = &mut feed, if !fed => {
-                    fed = true;
-                    if let Err(e) = done {
-                        break Err(e);
-                    }
-                }
+                done = &mut feed, if !fed => match done {
+                    Ok(()) => fed = true,
+                    Err(e) => break Err(e),
+                },
                 done = &mut drain => break done,
                 () = send.closed() => break Err(io::Error::other("the client disconnected")),
                 () = activity.stalled() => break Err(io::ErrorKind::TimedOut.into()),
@@ -172,7 +140,7 @@ async fn drive(
         };
         if done.is_ok() && !fed {
             // A client still sending would miss the response if the connection closed now.
-            let _ = tokio::time::timeout(LINGER, feed).await;
+            let _ = timeout(LINGER, feed).await;
         }
         done
     };
@@ -211,13 +179,10 @@ async fn feed(
 
 /// Copies git's output to the response.
 async fn drain(
-    stdout: Option<&mut ChildStdout>,
+    stdout: &mut ChildStdout,
     send: &Sender<io::Result<Bytes>>,
     activity: &StallDetector,
 ) -> io::Result<()> {
-    let Some(stdout) = stdout else {
-        return Ok(());
-    };
     let mut buffer = BytesMut::new();
     loop {
         buffer.reserve(READ_BYTES);
@@ -235,14 +200,9 @@ async fn drain(
 /// Logs git's stderr in lines of bounded length.
 async fn log(stderr: impl tokio::io::AsyncRead + Unpin) {
     let mut lines = BufReader::new(stderr);
-    loop {
-        let mut line = Vec::new();
-        match (&mut lines).take(4_096).read_until(b'\n', &mut line).await {
-            Ok(n) if n > 0 => {
-                let line = String::from_utf8_lossy(&line);
-                tracing::info!(target: "cellfs::git", "{}", line.trim_end());
-            }
-            _ => return,
-        }
+    let mut line = Vec::new();
+    while let Ok(1..) = (&mut lines).take(4_096).read_until(b'\n', &mut line).await {
+        tracing::info!(target: "cellfs::git", "{}", String::from_utf8_lossy(&line).trim_end());
+        line.clear();
     }
 }

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::pkt::{self, read_section};
+use super::pkt::{self, invalid, read_section};
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::socket::SocketPath;
 
 /// Environment variable holding the directory of `hook.sock`.
@@ -22,17 +23,18 @@ pub(super) const SOCKET_NAME: &str = "hook.sock";
 pub(super) const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// The calling hook.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum HookKind {
     /// Objects are in quarantine.
+    #[default]
     PreReceive,
     /// Objects are in the repository; refs are to be moved.
     ProcReceive,
 }
 
 /// A request from a hook to the node.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct HookRequest {
     pub(super) push: String,
     pub(super) hook: HookKind,
@@ -54,33 +56,12 @@ pub(super) struct HookReply {
     pub(super) verdicts: Vec<Option<String>>,
 }
 
-/// A hook failure. git shows the message to the pushing user.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum HookError {
-    /// The hook was run manually or by a receive-pack outside cellfs.
-    #[error(
-        "this hook runs only during a push through cellfs: push to the URL printed by `cellfs \
-         url --write`"
-    )]
-    OutsideGateway,
-    /// The node is unreachable.
-    #[error("cannot reach the cellfs node: {0}")]
-    Node(#[source] io::Error),
-    /// git violated the hook protocol.
-    #[error("unexpected input from git: {0}")]
-    Git(#[source] io::Error),
-    /// The node refuses the push.
-    #[error("{0}")]
-    Refused(String),
-}
-
-fn bad(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn git_error(e: io::Error) -> CommandError {
+    CommandError::failed(format!("unexpected input from git: {e}"))
 }
 
 fn text(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| bad("names of refs and push options must be UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| invalid("names of refs and push options must be UTF-8"))
 }
 
 fn parse_update(line: &[u8]) -> io::Result<(String, String, String)> {
@@ -88,97 +69,80 @@ fn parse_update(line: &[u8]) -> io::Result<(String, String, String)> {
     let mut words = line.splitn(3, ' ').map(str::to_owned);
     match (words.next(), words.next(), words.next()) {
         (Some(old), Some(new), Some(name)) => Ok((old, new, name)),
-        _ => Err(bad("an update is `OLD NEW REF`")),
+        _ => Err(invalid("an update is `OLD NEW REF`")),
     }
 }
 
-/// Runs the `pre-receive` hook.
+/// Runs the `pre-receive` hook. git shows a failure to the pushing user.
 ///
 /// # Errors
 /// Fails if the node refuses the push or is unreachable.
-pub fn pre_receive() -> Result<(), HookError> {
-    let lines = io::stdin().lock().split(b'\n');
-    let updates = lines
-        .map(|l| parse_update(&l?))
-        .collect::<io::Result<Vec<_>>>();
-    let push = HookInput {
-        updates: updates.map_err(HookError::Git)?,
-        ..HookInput::default()
-    };
-    query_node(HookKind::PreReceive, push).map(drop)
+pub(crate) fn pre_receive() -> CommandResult<()> {
+    let mut request = HookRequest::default();
+    for line in io::stdin().lock().split(b'\n') {
+        let update = line.and_then(|line| parse_update(&line));
+        request.updates.push(update.map_err(git_error)?);
+    }
+    let refused = query_node(request)?.refused;
+    refused.map_or(Ok(()), |why| Err(CommandError::failed(why)))
 }
 
 /// Runs the `proc-receive` hook (protocol version 1, see githooks(5)).
 ///
 /// # Errors
 /// Fails on protocol errors or if the node is unreachable.
-pub fn proc_receive() -> Result<(), HookError> {
+pub(crate) fn proc_receive() -> CommandResult<()> {
     let (mut from, mut to) = (io::stdin().lock(), io::stdout().lock());
-    let input = read_push(&mut from, &mut to).map_err(HookError::Git)?;
-    let names: Vec<String> = input.updates.iter().map(|u| u.2.clone()).collect();
-    let verdicts = match query_node(HookKind::ProcReceive, input) {
-        Ok(verdicts) => verdicts,
-        Err(HookError::Refused(why)) => names.iter().map(|_| Some(why.clone())).collect(),
-        Err(other) => return Err(other),
+    let request = read_push(&mut from, &mut to).map_err(git_error)?;
+    let names: Vec<String> = request.updates.iter().map(|u| u.2.clone()).collect();
+    let reply = query_node(request)?;
+    let verdicts = match reply.refused {
+        Some(why) => vec![Some(why); names.len()],
+        None => reply.verdicts,
     };
-    report(&mut to, &names, &verdicts).map_err(HookError::Git)
+    report(&mut to, &names, &verdicts).map_err(git_error)
 }
 
-/// What git tells a hook about a push.
-#[derive(Default)]
-struct HookInput {
-    atomic: bool,
-    options: Vec<String>,
-    updates: Vec<(String, String, String)>,
-}
-
-fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<HookInput> {
+fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<HookRequest> {
     let hello = read_section(from)?;
-    let hello = hello.first().ok_or_else(|| bad("no version"))?;
-    let (version, features) = match hello.iter().position(|b| *b == 0) {
-        Some(n) => (hello.get(..n), hello.get(n + 1..)),
-        None => (Some(hello.as_slice()), None),
-    };
+    let hello = hello.first().ok_or_else(|| invalid("no version"))?;
+    let mut parts = hello.splitn(2, |byte| *byte == 0);
+    let (version, features) = (parts.next(), parts.next());
     if text(version.unwrap_or_default())?.trim_end() != "version=1" {
-        return Err(bad("unsupported proc-receive version; expected 1"));
+        return Err(invalid("unsupported proc-receive version; expected 1"));
     }
     let features = text(features.unwrap_or_default())?;
     let has = |f: &str| features.split_ascii_whitespace().any(|x| x == f);
     pkt::write(to, b"version=1\0atomic push-options\n")?;
     pkt::flush(to)?;
     let updates = read_section(from)?;
-    let options = if has("push-options") {
-        read_section(from)?
-    } else {
-        Vec::new()
-    };
-    Ok(HookInput {
+    let mut request = HookRequest {
+        hook: HookKind::ProcReceive,
         atomic: has("atomic"),
-        options: options
-            .iter()
-            .map(|o| text(o).map(|o| o.trim_end_matches('\n').to_owned()))
-            .collect::<io::Result<_>>()?,
-        updates: updates
-            .iter()
-            .map(|u| parse_update(u))
-            .collect::<io::Result<_>>()?,
-    })
+        ..HookRequest::default()
+    };
+    if has("push-options") {
+        for option in read_section(from)? {
+            let option = text(&option)?.trim_end_matches('\n');
+            request.options.push(option.to_owned());
+        }
+    }
+    for update in updates {
+        request.updates.push(parse_update(&update)?);
+    }
+    Ok(request)
 }
 
 fn report(to: &mut impl Write, names: &[String], verdicts: &[Option<String>]) -> io::Result<()> {
     if names.len() != verdicts.len() {
-        return Err(bad("the node returned the wrong number of ref results"));
+        return Err(invalid("the node returned the wrong number of ref results"));
     }
     for (name, verdict) in names.iter().zip(verdicts) {
         let line = match verdict {
             None => format!("ok {name}"),
             Some(why) => {
-                let why: String = why
-                    .chars()
-                    .map(|c| if c.is_control() { ' ' } else { c })
-                    .take(1_000)
-                    .collect();
-                format!("ng {name} {why}")
+                let why = why.replace(char::is_control, " ");
+                format!("ng {name} {why:.1000}")
             }
         };
         pkt::write(to, line.as_bytes())?;
@@ -186,24 +150,19 @@ fn report(to: &mut impl Write, names: &[String], verdicts: &[Option<String>]) ->
     pkt::flush(to)
 }
 
-fn query_node(hook: HookKind, input: HookInput) -> Result<Vec<Option<String>>, HookError> {
+/// Completes the request from the hook's environment, and sends it.
+fn query_node(mut request: HookRequest) -> CommandResult<HookReply> {
     let (Some(dir), Ok(push)) = (std::env::var_os(ENV_DIR), std::env::var(ENV_PUSH)) else {
-        return Err(HookError::OutsideGateway);
+        return Err(CommandError::failed(
+            "this hook runs only during a push through cellfs: push to the URL printed by `cellfs \
+             url --write`",
+        ));
     };
-    let request = HookRequest {
-        push,
-        hook,
-        atomic: input.atomic,
-        options: input.options,
-        updates: input.updates,
-        quarantine: std::env::var_os("GIT_QUARANTINE_PATH")
-            .and_then(|path| Some(Path::new(&path).file_name()?.to_str()?.to_owned())),
-    };
-    let reply = exchange(Path::new(&dir), &request).map_err(HookError::Node)?;
-    match reply.refused {
-        Some(why) => Err(HookError::Refused(why)),
-        None => Ok(reply.verdicts),
-    }
+    request.push = push;
+    request.quarantine = std::env::var_os("GIT_QUARANTINE_PATH")
+        .and_then(|path| Some(Path::new(&path).file_name()?.to_str()?.to_owned()));
+    exchange(Path::new(&dir), &request)
+        .map_err(|e| CommandError::failed(format!("cannot reach the cellfs node: {e}")))
 }
 
 fn exchange(dir: &Path, request: &HookRequest) -> io::Result<HookReply> {

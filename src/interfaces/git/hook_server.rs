@@ -13,7 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::hook::{HookKind, HookReply, HookRequest, LINE_BYTES_MAX, SOCKET_NAME};
-use super::session::{ActivePush, PushSessions};
+use super::session::PushSessions;
 use super::{GitHost, RequestedRefUpdate};
 use crate::base::id::Oid;
 use crate::control::socket::SocketPath;
@@ -26,7 +26,7 @@ pub(super) fn start(
     dir: &Path,
     host: Arc<dyn GitHost>,
     sessions: Arc<PushSessions>,
-) -> io::Result<(PathBuf, AbortOnDropHandle<()>)> {
+) -> io::Result<AbortOnDropHandle<()>> {
     let path = SocketPath::new(dir, SOCKET_NAME)?;
     match std::fs::remove_file(path.path()) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -48,7 +48,7 @@ pub(super) fn start(
             });
         }
     });
-    Ok((dir.to_owned(), AbortOnDropHandle::new(task)))
+    Ok(AbortOnDropHandle::new(task))
 }
 
 async fn serve(stream: UnixStream, host: &dyn GitHost, sessions: &PushSessions) -> io::Result<()> {
@@ -75,14 +75,14 @@ async fn handle_request(
 ) -> Result<HookReply, String> {
     let gone = || "this push is no longer running".to_owned();
     let push = sessions.find(&request.push).ok_or_else(gone)?;
-    let updates = parse(request.updates)?;
+    let updates = request.updates.into_iter().map(parse_update);
+    let updates = updates.collect::<Result<Vec<_>, _>>()?;
     let grant = host.access(&push.token);
     let grant = grant.ok_or("the token expired or was revoked during the push")?;
+    let objects = push.repo.join("objects");
     if request.hook == HookKind::PreReceive {
         sessions.set_ref_count(&request.push, updates.len());
-        let quarantine = request
-            .quarantine
-            .map(|name| push.repo.join("objects").join(name));
+        let quarantine = request.quarantine.map(|name| objects.join(name));
         host.precheck_push(&push.volume, &grant, &updates, quarantine.as_deref())
             .await?;
         return Ok(HookReply::default());
@@ -91,7 +91,7 @@ async fn handle_request(
         // git omits refs rejected by git's checks, but still runs the hook for the remaining refs.
         return Err("another ref of this atomic push was refused".to_owned());
     }
-    sync_packs(&push).await?;
+    sync_packs(objects).await?;
     tracing::info!(
         volume = %push.volume, by = grant.name, refs = updates.len(), atomic = request.atomic,
         options = ?request.options, "push"
@@ -101,15 +101,14 @@ async fn handle_request(
         .push(&push.volume, &grant, updates, request.atomic)
         .await;
     if verdicts.len() != asked {
+        let got = verdicts.len();
         tracing::error!(
             asked,
-            got = verdicts.len(),
+            got,
             "the host returned the wrong number of ref results"
         );
-        verdicts.resize(
-            asked,
-            Err("the node returned no result for this ref".to_owned()),
-        );
+        let missing = "the node returned no result for this ref".to_owned();
+        verdicts.resize(asked, Err(missing));
     }
     Ok(HookReply {
         refused: None,
@@ -117,27 +116,18 @@ async fn handle_request(
     })
 }
 
-fn parse(updates: Vec<(String, String, String)>) -> Result<Vec<RequestedRefUpdate>, String> {
+fn parse_update((old, new, name): (String, String, String)) -> Result<RequestedRefUpdate, String> {
     let id = |hex: String| {
         Oid::from_hex(hex.as_bytes())
             .map(|id| (!id.is_null()).then_some(id))
             .map_err(|_| format!("{hex} is not the id of an object"))
     };
-    updates
-        .into_iter()
-        .map(|(old, new, name)| {
-            Ok(RequestedRefUpdate {
-                name,
-                old: id(old)?,
-                new: id(new)?,
-            })
-        })
-        .collect()
+    let (old, new) = (id(old)?, id(new)?);
+    Ok(RequestedRefUpdate { name, old, new })
 }
 
 /// Syncs the object directories. git syncs only the pack files.
-async fn sync_packs(push: &ActivePush) -> Result<(), String> {
-    let objects = push.repo.join("objects");
+async fn sync_packs(objects: PathBuf) -> Result<(), String> {
     let sync = move || {
         File::open(objects.join("pack"))?.sync_all()?;
         File::open(&objects)?.sync_all()

@@ -46,12 +46,14 @@ pub(super) fn line(text: &str) -> String {
 }
 
 fn length(head: &[u8]) -> Option<usize> {
-    let digits = std::str::from_utf8(head).ok()?;
-    if !digits.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    let n = usize::from_str_radix(digits, 16).ok()?;
+    let add_digit = |n: usize, byte: &u8| Some(n * 16 + char::from(*byte).to_digit(16)? as usize);
+    let n = head.iter().try_fold(0, add_digit)?;
     (n <= PKT_BYTES_MAX).then_some(n)
+}
+
+/// Builds the error for input that violates git's protocol.
+pub(super) fn invalid(what: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// Reads the payloads up to a flush packet.
@@ -62,7 +64,7 @@ pub(super) fn read_section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
         let mut line = match length(&head) {
             Some(0) => return Ok(lines),
             Some(n) if n >= 4 => vec![0; n - 4],
-            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "not a pkt-line")),
+            _ => return Err(invalid("not a pkt-line")),
         };
         from.read_exact(&mut line)?;
         lines.push(line);
@@ -106,6 +108,12 @@ mod tests {
             assert!(read_section(&mut &*bad).is_err(), "{bad:?}");
         }
         assert!(write(&mut Vec::new(), &[0; PKT_BYTES_MAX]).is_err());
+    }
+
+    #[test]
+    fn the_empty_line_is_accepted_although_gix_refuses_it() {
+        assert_eq!(peek(b"0004"), PeekedPktLine::Data(b""));
+        assert!(gix::protocol::transport::packetline::decode::streaming(b"0004").is_err());
     }
 
     #[test]

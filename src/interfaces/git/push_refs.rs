@@ -10,9 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc::channel;
 
-use super::GitHost;
 use super::child::GitOutput;
-use super::{pkt, screen};
+use super::{GitHost, pkt, screen};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 
@@ -95,12 +94,11 @@ pub(super) fn report_fetch(
             };
             let Some(piece) = piece else { return };
             if let (Ok(bytes), true) = (&piece, pending.is_some()) {
+                // The signature may straddle two pieces.
                 window.drain(..window.len().saturating_sub(PACK_SIGNATURE.len()));
                 window.extend_from_slice(bytes);
-                let has_pack = window
-                    .windows(PACK_SIGNATURE.len())
-                    .any(|w| w == PACK_SIGNATURE);
-                if let Some(report) = pending.take_if(|_| has_pack) {
+                let mut parts = window.windows(PACK_SIGNATURE.len());
+                if let Some(report) = pending.take_if(|_| parts.any(|it| it == PACK_SIGNATURE)) {
                     host.note_fetch(&volume, report).await;
                 }
             }

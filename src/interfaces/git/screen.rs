@@ -102,12 +102,7 @@ const HAVE_KEYWORDS: [&str; 2] = ["have ", "shallow "];
 
 impl UploadPackRequest {
     pub(super) fn parse(request: &[u8]) -> Self {
-        let ids = |keywords| {
-            ids_after(request, keywords)
-                .into_iter()
-                .map(|(_, id)| id)
-                .collect()
-        };
+        let ids = |keywords| Vec::from_iter(ids_after(request, keywords).iter().map(|it| it.1));
         Self {
             wants: ids(["want ", "oid "]),
             haves: ids(HAVE_KEYWORDS),

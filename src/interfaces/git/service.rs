@@ -2,25 +2,29 @@
 //! `git-upload-archive`.
 
 use std::io;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::body::GitRequestBody;
-use super::child::{self, GitInvocation, GitOutput};
+use super::child::{self, GitOutput};
 use super::notice::ClientNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
-use super::{GitGateway, GitRefusal, PushAdmission, pkt, push_refs};
+use super::{GitGateway, GitRefusal, PushAdmission, hook, pkt, push_refs};
 use crate::base::access::AccessRights;
 use crate::base::id::VolumeName;
 use crate::interfaces::http::{
     ResponseBody, request_token, set_header, stream, text, unauthorized, with_allow,
 };
+use crate::services::volumes::git_setup;
 
 /// The part of a request that is read before the request gets a process slot.
 const PREFIX_BYTES: usize = 64 << 10;
@@ -40,12 +44,8 @@ enum GitService {
 
 impl GitService {
     fn parse(name: &str) -> Option<Self> {
-        match name {
-            "git-upload-pack" => Some(Self::UploadPack),
-            "git-receive-pack" => Some(Self::ReceivePack),
-            "git-upload-archive" => Some(Self::UploadArchive),
-            _ => None,
-        }
+        let mut all = [Self::UploadPack, Self::ReceivePack, Self::UploadArchive].into_iter();
+        all.find(|service| name.strip_prefix("git-") == Some(service.name()))
     }
 
     fn name(self) -> &'static str {
@@ -69,15 +69,36 @@ struct GitRoute {
 type GitErrorResponse = Box<Response<ResponseBody>>;
 type GitResponse = Result<Response<ResponseBody>, GitErrorResponse>;
 
+/// An authorized request.
+struct GitCall<'a> {
+    gateway: &'a GitGateway,
+    route: GitRoute,
+    /// The client's `Git-Protocol`.
+    protocol: Option<&'a str>,
+    token: String,
+    rights: AccessRights,
+}
+
 pub(super) async fn serve(gateway: &GitGateway, request: Request<Incoming>) -> GitResponse {
-    let query = request.uri().query().unwrap_or("");
-    let target = parse_route(request.method(), request.uri().path(), query)?;
-    let token = request_token(request.headers()).ok_or_else(|| Box::new(unauthorized()))?;
-    let rights = authorize(gateway, &token, &target)?;
-    if target.is_info_refs {
-        info_refs(gateway, &request, target).await
-    } else {
-        run_service(gateway, request, target, token, rights).await
+    let (head, body) = request.into_parts();
+    let query = head.uri.query().unwrap_or("");
+    let route = parse_route(&head.method, head.uri.path(), query)?;
+    let call = GitCall::authorize(gateway, route, &head)?;
+    if call.route.is_info_refs {
+        return call.info_refs().await;
+    }
+    let kind = call.media_type("request");
+    let given = head.headers.get(header::CONTENT_TYPE);
+    if given.is_none_or(|given| *given != kind) {
+        let why = format!("unsupported content type: use {kind}\n");
+        return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
+    }
+    let gzip = gzip(&head.headers)?;
+    let input = |limit| GitRequestBody::new(body, gzip, limit);
+    match call.route.service {
+        GitService::UploadPack => call.upload_pack(input(FETCH_BYTES_MAX)).await,
+        GitService::ReceivePack => call.receive_pack(input(u64::MAX)).await,
+        GitService::UploadArchive => call.upload_archive(input(PREFIX_BYTES as u64)).await,
     }
 }
 
@@ -89,21 +110,17 @@ fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, Git
         .and_then(|p| p.split_once(".git/"))
         .ok_or_else(not_found)?;
     let volume = volume.parse().map_err(|_| not_found())?;
-    let (service, refs, wanted) = match rest {
-        "info/refs" => {
-            let service = query.split('&').find_map(|p| p.strip_prefix("service="));
-            let dumb = "only smart HTTP is supported: info/refs?service=git-upload-pack\n";
-            let service = service
-                .and_then(GitService::parse)
-                .filter(|service| *service != GitService::UploadArchive)
-                .ok_or_else(|| error_response(StatusCode::FORBIDDEN, dumb))?;
-            (service, true, "GET, HEAD")
-        }
-        other => (
-            GitService::parse(other).ok_or_else(not_found)?,
-            false,
-            "POST",
-        ),
+    let is_info_refs = rest == "info/refs";
+    let (service, wanted) = if is_info_refs {
+        let service = query.split('&').find_map(|p| p.strip_prefix("service="));
+        let dumb = "only smart HTTP is supported: info/refs?service=git-upload-pack\n";
+        let service = service
+            .and_then(GitService::parse)
+            .filter(|service| *service != GitService::UploadArchive)
+            .ok_or_else(|| error_response(StatusCode::FORBIDDEN, dumb))?;
+        (service, "GET, HEAD")
+    } else {
+        (GitService::parse(rest).ok_or_else(not_found)?, "POST")
     };
     if !wanted.split(", ").any(|allowed| method == allowed) {
         let why = format!("method not allowed: use {wanted}\n");
@@ -113,232 +130,222 @@ fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, Git
     Ok(GitRoute {
         volume,
         service,
-        is_info_refs: refs,
+        is_info_refs,
     })
 }
 
-fn authorize(
-    gateway: &GitGateway,
-    token: &str,
-    target: &GitRoute,
-) -> Result<AccessRights, GitErrorResponse> {
-    let forbid = |why: String| error_response(StatusCode::FORBIDDEN, why + "\n");
-    let grant = gateway.host.access(token);
-    let grant = grant.ok_or_else(|| Box::new(unauthorized()))?;
-    grant.require_whole_volume(&target.volume).map_err(forbid)?;
-    if target.service == GitService::ReceivePack && grant.rights < AccessRights::Write {
-        let hint = grant.write_hint();
-        return Err(forbid(format!("this token may read but not push: {hint}")));
-    }
-    Ok(grant.rights)
-}
-
-/// Advertises the refs or, with protocol v2, the capabilities.
-async fn info_refs(
-    gateway: &GitGateway,
-    request: &Request<Incoming>,
-    target: GitRoute,
-) -> GitResponse {
-    let protocol = protocol(request.headers(), target.service);
-    let v2 = is_v2(protocol);
-    let is_push = target.service == GitService::ReceivePack;
-    let repo = match gateway.host.repo(&target.volume, false).await {
-        Err(GitRefusal::NotFound(_)) if is_push => gateway.empty.clone(),
-        found => found?,
-    };
-    if target.service == GitService::UploadPack && !v2 {
-        gateway.host.publish_main(&target.volume).await?;
-    }
-    let shown = match is_push {
-        true => gateway.host.advertise_for_push(&target.volume).await?,
-        false => None,
-    };
-    let name = target.service.name();
-    let run = GitInvocation {
-        args: &[name, "--stateless-rpc", "--http-backend-info-refs"],
-        repo: &repo,
-        protocol,
-        push: None,
-        permit: gateway.listings.acquire().await?,
-    };
-    let mut output = child::start(run, None).map_err(git_failed)?;
-    let mut head = BytesMut::new();
-    if !v2 {
-        head.put_slice(pkt::line(&format!("# service=git-{name}\n")).as_bytes());
-        head.put_slice(pkt::FLUSH);
-    }
-    if let Some(shown) = shown {
-        let list = push_refs::patch_ref_list(&mut output, &shown).await;
-        head.put_slice(&list.map_err(git_failed)?);
-    }
-    let kind = (target.service, "advertisement");
-    respond(output, head.freeze(), kind, ClientNotice::default()).await
-}
-
-/// Runs upload-pack or receive-pack for a POST request.
-async fn run_service(
-    gateway: &GitGateway,
-    request: Request<Incoming>,
-    target: GitRoute,
-    token: String,
-    rights: AccessRights,
-) -> GitResponse {
-    let kind = format!("application/x-git-{}-request", target.service.name());
-    let (head, body) = request.into_parts();
-    let given = head.headers.get(header::CONTENT_TYPE);
-    if given.is_none_or(|given| *given != kind) {
-        let why = format!("unsupported content type: use {kind}\n");
-        return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
-    }
-    let gzip = gzip(&head.headers)?;
-    let protocol = protocol(&head.headers, target.service);
-    let volume = target.volume;
-    let input = |limit| GitRequestBody::new(body, gzip, limit);
-    match target.service {
-        GitService::UploadPack => {
-            upload_pack(gateway, &volume, input(FETCH_BYTES_MAX), protocol, rights).await
+impl<'a> GitCall<'a> {
+    fn authorize(
+        gateway: &'a GitGateway,
+        route: GitRoute,
+        head: &'a Parts,
+    ) -> Result<Self, GitErrorResponse> {
+        let forbid = |why: String| error_response(StatusCode::FORBIDDEN, why + "\n");
+        let token = request_token(&head.headers).ok_or_else(unauthorized)?;
+        let grant = gateway.host.access(&token).ok_or_else(unauthorized)?;
+        grant.require_whole_volume(&route.volume).map_err(forbid)?;
+        if route.service == GitService::ReceivePack && grant.rights < AccessRights::Write {
+            let hint = grant.write_hint();
+            return Err(forbid(format!("this token may read but not push: {hint}")));
         }
-        GitService::ReceivePack => {
-            receive_pack(gateway, volume, token, input(u64::MAX), protocol).await
+        Ok(Self {
+            gateway,
+            protocol: protocol(&head.headers, route.service),
+            route,
+            token,
+            rights: grant.rights,
+        })
+    }
+
+    /// Advertises the refs or, with protocol v2, the capabilities.
+    async fn info_refs(&self) -> GitResponse {
+        let (host, volume) = (&self.gateway.host, &self.route.volume);
+        let v2 = is_v2(self.protocol);
+        let is_push = self.route.service == GitService::ReceivePack;
+        let repo = match host.repo(volume, false).await {
+            Err(GitRefusal::NotFound(_)) if is_push => self.gateway.empty.clone(),
+            found => found?,
+        };
+        let mut shown = None;
+        if is_push {
+            shown = host.advertise_for_push(volume).await?;
+        } else if !v2 {
+            // With protocol v2, the refs are listed in a later request.
+            host.publish_main(volume).await?;
         }
-        GitService::UploadArchive => {
-            upload_archive(gateway, &volume, input(PREFIX_BYTES as u64)).await
+        let permit = self.gateway.listings.acquire().await?;
+        let mut output = child::start(self.git(&repo), None, permit, None).map_err(git_failed)?;
+        let mut head = BytesMut::new();
+        if !v2 {
+            let name = self.route.service.name();
+            head.put_slice(pkt::line(&format!("# service=git-{name}\n")).as_bytes());
+            head.put_slice(pkt::FLUSH);
         }
-    }
-}
-
-/// Lists refs or sends a pack, of exported objects only.
-async fn upload_pack(
-    gateway: &GitGateway,
-    volume: &VolumeName,
-    mut input: GitRequestBody,
-    protocol: Option<&str>,
-    rights: AccessRights,
-) -> GitResponse {
-    let repo = gateway.host.repo(volume, false).await?;
-    let lists_refs = screen::lists_refs(peek(&mut input, PREFIX_BYTES).await?) && is_v2(protocol);
-    let permit = if lists_refs {
-        gateway.host.publish_main(volume).await?;
-        gateway.listings.acquire().await?
-    } else {
-        gateway.fetches.acquire().await?
-    };
-    let request = whole_request(&mut input).await?;
-    if screen::uses_sha256(request) {
-        return Err(git_error(GitService::UploadPack, screen::SHA256_REFUSAL));
-    }
-    let fetch = UploadPackRequest::parse(request);
-    let verdict = gateway.host.screen_fetch(volume, fetch.clone()).await?;
-    let mut wants = fetch.wants.iter();
-    if let Some(id) = wants.find(|id| verdict.unexported.contains(*id)) {
-        let why = format!("upload-pack: not our ref {id}");
-        return Err(git_error(GitService::UploadPack, &why));
-    }
-    let report = push_refs::parse_fetch(request).filter(|_| rights >= AccessRights::Write);
-    screen::mask_haves(request, &verdict.unexported);
-    let run = GitInvocation {
-        args: &["upload-pack", "--stateless-rpc"],
-        repo: &repo,
-        protocol,
-        push: None,
-        permit,
-    };
-    let mut output = child::start(run, Some(input)).map_err(git_failed)?;
-    if let Some(report) = report {
-        output = push_refs::report_fetch(output, gateway.host.clone(), volume.clone(), report);
-    }
-    let kind = (GitService::UploadPack, "result");
-    respond(output, Bytes::new(), kind, ClientNotice::new(&verdict)).await
-}
-
-/// Receives a push, which creates the volume if necessary.
-async fn receive_pack(
-    gateway: &GitGateway,
-    volume: VolumeName,
-    token: String,
-    mut input: GitRequestBody,
-    protocol: Option<&str>,
-) -> GitResponse {
-    let start = peek(&mut input, pkt::FLUSH.len() + 1).await?;
-    if screen::uses_sha256(start) {
-        return Err(git_error(GitService::ReceivePack, screen::SHA256_REFUSAL));
-    }
-    // Before a large push, git probes authorization with a lone flush packet.
-    let is_probe = &*start == pkt::FLUSH;
-    let repo = match is_probe {
-        true => gateway.empty.clone(),
-        false => gateway.host.repo(&volume, true).await?,
-    };
-    let permit = gateway.pushes.acquire().await?;
-    let admission = match is_probe {
-        true => PushAdmission::default(),
-        false => admit_push(gateway, &volume, &mut input).await?,
-    };
-    let push = ActivePush {
-        _admission: admission,
-        volume,
-        token,
-        repo: repo.clone(),
-        ref_count: None,
-    };
-    let session = gateway.sessions.begin(push).map_err(git_failed)?;
-    let run = GitInvocation {
-        args: &["receive-pack", "--stateless-rpc"],
-        repo: &repo,
-        protocol,
-        push: Some((gateway, session)),
-        permit,
-    };
-    let output = child::start(run, Some(input)).map_err(git_failed)?;
-    let kind = (GitService::ReceivePack, "result");
-    respond(output, Bytes::new(), kind, ClientNotice::for_push()).await
-}
-
-/// Asks the host for its terms. If the host takes the client's `shallow` lines, git must not see
-/// them: git would refuse the push, or write the repository's list of shallow commits itself.
-async fn admit_push(
-    gateway: &GitGateway,
-    volume: &VolumeName,
-    input: &mut GitRequestBody,
-) -> Result<PushAdmission, GitErrorResponse> {
-    let (mut shallow, mut length) = (Vec::new(), 0);
-    while length < SHALLOW_BYTES_MAX {
-        // A command of at least this length follows the last `shallow` line.
-        let (more, bytes) =
-            screen::leading_shallow_lines(&peek(input, length + 64).await?[length..]);
-        if more.is_empty() {
-            break;
+        if let Some(shown) = shown {
+            let list = push_refs::patch_ref_list(&mut output, &shown).await;
+            head.put_slice(&list.map_err(git_failed)?);
         }
-        shallow.extend(more);
-        length += bytes;
+        let notice = ClientNotice::default();
+        self.respond(output, head.freeze(), notice).await
     }
-    let admission = gateway.host.begin_push(volume, shallow).await?;
-    input.skip(if admission.accepts_shallow { length } else { 0 });
-    Ok(admission)
-}
 
-/// Serves `git archive --remote`.
-async fn upload_archive(
-    gateway: &GitGateway,
-    volume: &VolumeName,
-    mut input: GitRequestBody,
-) -> GitResponse {
-    let repo = gateway.host.repo(volume, false).await?;
-    if screen::archives_hidden_ref(whole_request(&mut input).await?) {
-        let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
-        return Err(git_error(GitService::UploadArchive, why));
+    /// Lists refs or sends a pack, of exported objects only.
+    async fn upload_pack(&self, mut input: GitRequestBody) -> GitResponse {
+        let (host, volume) = (&self.gateway.host, &self.route.volume);
+        let repo = host.repo(volume, false).await?;
+        let start = peek(&mut input, PREFIX_BYTES).await?;
+        let permit = if screen::lists_refs(start) && is_v2(self.protocol) {
+            host.publish_main(volume).await?;
+            self.gateway.listings.acquire().await?
+        } else {
+            self.gateway.fetches.acquire().await?
+        };
+        let request = whole_request(&mut input).await?;
+        if screen::uses_sha256(request) {
+            return self.refuse(screen::SHA256_REFUSAL);
+        }
+        let fetch = UploadPackRequest::parse(request);
+        let verdict = host.screen_fetch(volume, fetch.clone()).await?;
+        let mut wants = fetch.wants.iter();
+        if let Some(id) = wants.find(|id| verdict.unexported.contains(*id)) {
+            return self.refuse(&format!("upload-pack: not our ref {id}"));
+        }
+        // Only a client that may push needs its position noted.
+        let report = push_refs::parse_fetch(request).filter(|_| self.rights >= AccessRights::Write);
+        screen::mask_haves(request, &verdict.unexported);
+        let git = self.git(&repo);
+        let mut output = child::start(git, Some(input), permit, None).map_err(git_failed)?;
+        if let Some(report) = report {
+            output = push_refs::report_fetch(output, host.clone(), volume.clone(), report);
+        }
+        let notice = ClientNotice::new(&verdict);
+        self.respond(output, Bytes::new(), notice).await
     }
-    gateway.host.publish_main(volume).await?;
-    let run = GitInvocation {
-        args: &["upload-archive"],
-        repo: &repo,
-        protocol: None,
-        push: None,
-        permit: gateway.fetches.acquire().await?,
-    };
-    let output = child::start(run, Some(input)).map_err(git_failed)?;
-    let kind = (GitService::UploadArchive, "result");
-    respond(output, Bytes::new(), kind, ClientNotice::default()).await
+
+    /// Receives a push, which creates the volume if necessary.
+    async fn receive_pack(&self, mut input: GitRequestBody) -> GitResponse {
+        let (gateway, volume) = (self.gateway, &self.route.volume);
+        let start = peek(&mut input, pkt::FLUSH.len() + 1).await?;
+        if screen::uses_sha256(start) {
+            return self.refuse(screen::SHA256_REFUSAL);
+        }
+        // Before a large push, git probes authorization with a lone flush packet.
+        let is_probe = &*start == pkt::FLUSH;
+        let repo = match is_probe {
+            true => gateway.empty.clone(),
+            false => gateway.host.repo(volume, true).await?,
+        };
+        let permit = gateway.pushes.acquire().await?;
+        let admission = match is_probe {
+            true => PushAdmission::default(),
+            false => self.admit_push(&mut input).await?,
+        };
+        let mut git = self.git(&repo);
+        let push = ActivePush {
+            _admission: admission,
+            volume: volume.clone(),
+            token: self.token.clone(),
+            repo,
+            ref_count: None,
+        };
+        let session = gateway.sessions.begin(push).map_err(git_failed)?;
+        git.env(hook::ENV_DIR, &gateway.hook_dir);
+        git.env(git_setup::ENV_PROGRAM, &gateway.hook_program);
+        git.env(hook::ENV_PUSH, &session.key);
+        let output = child::start(git, Some(input), permit, Some(session)).map_err(git_failed)?;
+        let notice = ClientNotice::for_push();
+        self.respond(output, Bytes::new(), notice).await
+    }
+
+    /// Asks the host for its terms. If the host takes the client's `shallow` lines, git must not
+    /// see them: git would refuse the push, or write the repository's list of shallow commits.
+    async fn admit_push(
+        &self,
+        input: &mut GitRequestBody,
+    ) -> Result<PushAdmission, GitErrorResponse> {
+        let (host, volume) = (&self.gateway.host, &self.route.volume);
+        let (mut shallow, mut length) = (Vec::new(), 0);
+        while length < SHALLOW_BYTES_MAX {
+            // A command of at least this length follows the last `shallow` line.
+            let (more, bytes) =
+                screen::leading_shallow_lines(&peek(input, length + 64).await?[length..]);
+            if more.is_empty() {
+                break;
+            }
+            shallow.extend(more);
+            length += bytes;
+        }
+        let admission = host.begin_push(volume, shallow).await?;
+        input.skip(if admission.accepts_shallow { length } else { 0 });
+        Ok(admission)
+    }
+
+    /// Serves `git archive --remote`.
+    async fn upload_archive(&self, mut input: GitRequestBody) -> GitResponse {
+        let (host, volume) = (&self.gateway.host, &self.route.volume);
+        let repo = host.repo(volume, false).await?;
+        if screen::archives_hidden_ref(whole_request(&mut input).await?) {
+            let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
+            return self.refuse(why);
+        }
+        host.publish_main(volume).await?;
+        let (git, permit) = (self.git(&repo), self.gateway.fetches.acquire().await?);
+        let output = child::start(git, Some(input), permit, None).map_err(git_failed)?;
+        let notice = ClientNotice::default();
+        self.respond(output, Bytes::new(), notice).await
+    }
+
+    /// Returns the git command that serves the request from `repo`.
+    fn git(&self, repo: &Path) -> Command {
+        let mut git = git_setup::git();
+        git.arg(self.route.service.name());
+        // upload-archive has one version, which needs a single request.
+        if self.route.service != GitService::UploadArchive {
+            git.arg("--stateless-rpc");
+            git.envs(self.protocol.map(|value| ("GIT_PROTOCOL", value)));
+        }
+        if self.route.is_info_refs {
+            git.arg("--http-backend-info-refs");
+        }
+        git.arg(repo);
+        git
+    }
+
+    fn media_type(&self, what: &str) -> String {
+        format!("application/x-git-{}-{what}", self.route.service.name())
+    }
+
+    /// Refuses within git's protocol. git does not show the body of an HTTP error to a POST.
+    fn refuse(&self, why: &str) -> GitResponse {
+        let kind = self.media_type("result");
+        let mut response = text(StatusCode::OK, pkt::line(&format!("ERR {why}")));
+        set_header(&mut response, header::CONTENT_TYPE, kind);
+        Ok(response)
+    }
+
+    /// Waits for git's first output before responding, so an early failure yields an error status.
+    async fn respond(
+        &self,
+        mut output: GitOutput,
+        head: Bytes,
+        mut notice: ClientNotice,
+    ) -> GitResponse {
+        let first = output.recv().await.transpose().map_err(git_failed)?;
+        let begin = [head, first.unwrap_or_default()].into_iter();
+        let begin = futures::stream::iter(begin.filter(|piece| !piece.is_empty()).map(Ok));
+        let pieces = begin.chain(futures::stream::poll_fn(move |cx| output.poll_recv(cx)));
+        let mut r = Response::new(stream(pieces.map(move |data| Ok(notice.filter(data?)))));
+        let kind = match self.route.is_info_refs {
+            true => self.media_type("advertisement"),
+            false => self.media_type("result"),
+        };
+        set_header(&mut r, header::CONTENT_TYPE, kind);
+        set_header(&mut r, header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT");
+        set_header(&mut r, header::PRAGMA, "no-cache");
+        let caching = "no-cache, max-age=0, must-revalidate";
+        set_header(&mut r, header::CACHE_CONTROL, caching);
+        Ok(r)
+    }
 }
 
 async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], GitErrorResponse> {
@@ -352,20 +359,10 @@ async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], Gi
 async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitErrorResponse> {
     let request = peek(input, usize::MAX).await?;
     if !screen::is_well_formed(request) {
-        return Err(error_response(
-            StatusCode::BAD_REQUEST,
-            "the request is not a sequence of git pkt-lines\n",
-        ));
+        let why = "the request is not a sequence of git pkt-lines\n";
+        return Err(error_response(StatusCode::BAD_REQUEST, why));
     }
     Ok(request)
-}
-
-/// Refuses within git's protocol. git does not show the body of an HTTP error to a POST.
-fn git_error(service: GitService, why: &str) -> GitErrorResponse {
-    let kind = format!("application/x-git-{}-result", service.name());
-    let mut response = text(StatusCode::OK, pkt::line(&format!("ERR {why}")));
-    set_header(&mut response, header::CONTENT_TYPE, kind);
-    Box::new(response)
 }
 
 /// Returns the `Git-Protocol` header if well formed. receive-pack has no version 2.
@@ -390,37 +387,6 @@ fn gzip(headers: &HeaderMap) -> Result<bool, GitErrorResponse> {
             "unsupported content encoding: use gzip or none\n",
         )),
     }
-}
-
-/// Waits for git's first output before responding, so an early failure yields an error status.
-async fn respond(
-    mut output: GitOutput,
-    head: Bytes,
-    (service, what): (GitService, &str),
-    mut notice: ClientNotice,
-) -> GitResponse {
-    let first = match output.recv().await {
-        Some(Ok(data)) => data,
-        Some(Err(e)) => return Err(git_failed(e)),
-        None => Bytes::new(),
-    };
-    let rest = futures::stream::unfold(output, |mut output| async move {
-        output.recv().await.map(|data| (data, output))
-    });
-    let begin = [head, first]
-        .into_iter()
-        .filter(|b| !b.is_empty())
-        .map(Ok::<_, io::Error>);
-    let pieces = futures::stream::iter(begin).chain(rest);
-    let body = stream(pieces.map(move |data| Ok(notice.filter(data?))));
-    let mut r = Response::new(body);
-    let kind = format!("application/x-git-{}-{what}", service.name());
-    set_header(&mut r, header::CONTENT_TYPE, kind);
-    set_header(&mut r, header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT");
-    set_header(&mut r, header::PRAGMA, "no-cache");
-    let caching = "no-cache, max-age=0, must-revalidate";
-    set_header(&mut r, header::CACHE_CONTROL, caching);
-    Ok(r)
 }
 
 fn error_response(status: StatusCode, why: impl Into<String>) -> GitErrorResponse {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
+use crate::services::tokens::random_bytes;
 use crate::services::volumes::git_setup;
 
 /// The running pushes by secret key.
@@ -31,14 +32,9 @@ pub(super) struct ActivePush {
 /// Registration guard for a push. After the drop, the push's hooks are refused.
 #[derive(Debug)]
 pub(super) struct PushSession {
-    key: String,
+    /// The secret with which the hooks name the push.
+    pub(super) key: String,
     all: Arc<PushSessions>,
-}
-
-impl PushSession {
-    pub(super) fn key(&self) -> &str {
-        &self.key
-    }
 }
 
 /// An unregistered push awaiting cleanup.
@@ -61,7 +57,7 @@ impl AbortedPush {
     /// Removes git's temporary files, unless the repository has a running push.
     pub(super) fn sweep(self) {
         // Hold the lock so no push starts during the sweep.
-        let running = self.all.lock();
+        let running = lock(&self.all.0);
         if running.values().any(|p| p.repo == self.repo) {
             return;
         }
@@ -73,35 +69,27 @@ impl AbortedPush {
 
 impl Drop for PushSession {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.key);
+        lock(&self.all.0).remove(&self.key);
     }
 }
 
 impl PushSessions {
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, ActivePush>> {
-        lock(&self.0)
-    }
-
     /// Registers a push under a random key.
     pub(super) fn begin(self: &Arc<Self>, push: ActivePush) -> io::Result<PushSession> {
-        let mut key = [0; 16];
-        getrandom::fill(&mut key).map_err(|e| io::Error::other(e.to_string()))?;
-        let key = data_encoding::HEXLOWER.encode(&key);
-        self.lock().insert(key.clone(), push);
-        Ok(PushSession {
-            key,
-            all: Arc::clone(self),
-        })
+        let key = data_encoding::HEXLOWER.encode(&random_bytes::<16>()?);
+        lock(&self.0).insert(key.clone(), push);
+        let all = Arc::clone(self);
+        Ok(PushSession { key, all })
     }
 
     /// Returns the running push with the given key.
     pub(super) fn find(&self, key: &str) -> Option<ActivePush> {
-        self.lock().get(key).cloned()
+        lock(&self.0).get(key).cloned()
     }
 
     /// Records the number of ref updates in a push.
     pub(super) fn set_ref_count(&self, key: &str, refs: usize) {
-        if let Some(push) = self.lock().get_mut(key) {
+        if let Some(push) = lock(&self.0).get_mut(key) {
             push.ref_count = Some(refs);
         }
     }

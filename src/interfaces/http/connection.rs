@@ -16,7 +16,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::traffic::CountingStream;
+use super::traffic::counted;
 use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HttpPeer, HttpSite, route};
 
 /// First byte of every TLS connection: a handshake record.
@@ -83,7 +83,7 @@ where
         let site = Arc::clone(&site);
         async move { Ok::<_, Infallible>(route(request, peer, &site).await) }
     });
-    let stream = TokioIo::new(CountingStream(stream));
+    let stream = TokioIo::new(counted(stream));
     let connection = server_builder().serve_connection(stream, service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {

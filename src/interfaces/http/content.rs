@@ -37,7 +37,7 @@ pub(crate) fn stream_range(
     buffer_bytes: usize,
     slot: OwnedSemaphorePermit,
 ) -> ResponseBody {
-    let (send, buffers) = channel(QUEUED_BUFFERS);
+    let (send, mut buffers) = channel(QUEUED_BUFFERS);
     tokio::spawn(async move {
         if let Err(error) = send_range(source, range, buffer_bytes, &send).await {
             tracing::debug!(%error, "download aborted");
@@ -45,18 +45,13 @@ pub(crate) fn stream_range(
         }
         drop(slot);
     });
-    stream(futures::stream::unfold(buffers, |mut buffers| async move {
-        buffers.recv().await.map(|buffer| (buffer, buffers))
-    }))
+    stream(futures::stream::poll_fn(move |cx| buffers.poll_recv(cx)))
 }
 
-/// Sends the bytes `from..to`, stopping early if the client disconnects.
+/// Sends the bytes in `range`, stopping early if the client disconnects.
 async fn send_range(
     mut source: Box<dyn ContentReader>,
-    Range {
-        start: mut from,
-        end: to,
-    }: Range<u64>,
+    range: Range<u64>,
     buffer_bytes: usize,
     send: &Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
@@ -68,11 +63,11 @@ async fn send_range(
         sent.await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
     };
-    let mut unsent = Bytes::new();
-    while from < to {
-        let max_len = usize::try_from(to - from)
-            .unwrap_or(buffer_bytes)
-            .min(buffer_bytes);
+    // The previous buffer is held back, so that there are bytes to send during a slow read.
+    let (mut from, mut unsent) = (range.start, Bytes::new());
+    while from < range.end {
+        let left = usize::try_from(range.end - from).unwrap_or(usize::MAX);
+        let max_len = left.min(buffer_bytes);
         let mut read = tokio::task::spawn_blocking(move || {
             let buffer = source.read(from, max_len);
             (source, buffer)
@@ -114,13 +109,11 @@ pub(crate) async fn next_buffer(body: &mut Incoming) -> io::Result<Option<Bytes>
 /// connection closed.
 pub(crate) async fn drain_body(mut body: Incoming) {
     let end = Instant::now() + LINGER;
-    let mut left = LINGER_BYTES;
-    while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(end, body.frame()).await {
-        let n = frame.data_ref().map_or(0, |d| d.len() as u64);
-        let Some(rest) = left.checked_sub(n) else {
-            return;
-        };
-        left = rest;
+    let mut drained = 0;
+    while drained <= LINGER_BYTES
+        && let Ok(Some(Ok(frame))) = tokio::time::timeout_at(end, body.frame()).await
+    {
+        drained += frame.data_ref().map_or(0, |data| data.len() as u64);
     }
 }
 

@@ -80,26 +80,20 @@ pub(crate) fn requested_range(
 
 /// Parses a `Range` header for an object of `len` bytes.
 fn parse_range(header: &str, len: u64) -> RequestedRange {
-    let Some(range) = header.strip_prefix("bytes=").map(str::trim) else {
+    let range = header.strip_prefix("bytes=").map(str::trim);
+    let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
         return RequestedRange::All;
     };
-    let Some((first, last)) = range.split_once('-') else {
-        return RequestedRange::All;
+    let part = |from: u64, to: u64| match from < to {
+        true => RequestedRange::Part(from, to),
+        false => RequestedRange::Unsatisfiable,
     };
     match (number(first), number(last)) {
         (Some(first), Some(last)) if last < first => RequestedRange::All,
-        (Some(first), Some(last)) => part(first, last.saturating_add(1).min(len), len),
-        (Some(first), None) if last.is_empty() => part(first, len, len),
-        (None, Some(count)) if first.is_empty() => part(len.saturating_sub(count), len, len),
+        (Some(first), Some(last)) => part(first, last.saturating_add(1).min(len)),
+        (Some(first), None) if last.is_empty() => part(first, len),
+        (None, Some(count)) if first.is_empty() => part(len.saturating_sub(count), len),
         _ => RequestedRange::All,
-    }
-}
-
-fn part(from: u64, to: u64, len: u64) -> RequestedRange {
-    if from < len && from < to {
-        RequestedRange::Part(from, to)
-    } else {
-        RequestedRange::Unsatisfiable
     }
 }
 

@@ -35,8 +35,8 @@ pub(crate) fn text(status: StatusCode, body: impl Into<String>) -> Response<Resp
 }
 
 /// Builds a JSON response.
-pub(crate) fn json(value: &serde_json::Value) -> Response<ResponseBody> {
-    build_response(StatusCode::OK, "application/json", format!("{value}\n"))
+pub(crate) fn json(status: StatusCode, value: &serde_json::Value) -> Response<ResponseBody> {
+    build_response(status, "application/json", format!("{value}\n"))
 }
 
 /// Builds a 401 response with a Basic challenge.

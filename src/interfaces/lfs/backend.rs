@@ -16,11 +16,10 @@ use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
 use crate::services::tokens::TokenService;
-use crate::services::volumes::VolumeService;
-use crate::services::volumes::large_file_index;
 use crate::services::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability,
 };
+use crate::services::volumes::{VolumeService, large_file_index};
 use crate::storage::chunk::Sha256;
 use crate::volume::Volume;
 
@@ -167,31 +166,23 @@ impl LfsHost for LfsBackend {
         }
         let has_peers = self.members.has_connected_peers();
         let opened = self.with_index(name, move |index| {
-            let found = match index.source(&id, has_peers)? {
-                // Probe the first byte, so unavailable content fails before the response starts.
-                Some(mut source) => source.read(0, 1).is_ok().then_some(source),
-                None => None,
-            };
-            Ok(match found {
-                Some(source) => Ok(source),
-                None => Err(index.find(&id)?),
-            })
+            // Probe the first byte, so unavailable content fails before the response starts.
+            if let Some(mut source) = index.source(&id, has_peers)?
+                && source.read(0, 1).is_ok()
+            {
+                return Ok(Ok(source));
+            }
+            Ok(Err(match index.find(&id)? {
+                LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
+                _ => LfsRefusal::Absent(id),
+            }))
         });
-        opened.await?.map_err(|found| match found {
-            LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
-            _ => LfsRefusal::Absent(id),
-        })
+        opened.await?
     }
 
     async fn store_upload(&self, name: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()> {
-        if self
-            .volume(name)?
-            .remover()
-            .check_large_not_purged(&id)
-            .is_err()
-        {
-            return Err(LfsRefusal::Purged(id));
-        }
+        let checked = self.volume(name)?.remover().check_large_not_purged(&id);
+        checked.map_err(|_| LfsRefusal::Purged(id))?;
         self.with_index(name, move |index| index.store_upload(&id, file))
             .await
     }

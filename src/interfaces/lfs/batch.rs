@@ -3,15 +3,13 @@
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, header};
 
-use super::route::LfsCaller;
+use super::call::LfsCall;
 use super::wire::{
     LfsAction, LfsActions, LfsBatchRequest, LfsBatchResponse, LfsErrorResponse, LfsHandlerResult,
     LfsObjectError, LfsObjectResult, LfsObjectSpec, error_response, json, read_json_body, status,
+    unprocessable,
 };
-use super::{
-    BATCH_OBJECTS_MAX, EMPTY_ID, LfsGateway, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id,
-};
-use crate::base::id::VolumeName;
+use super::{BATCH_OBJECTS_MAX, EMPTY_ID, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id};
 use crate::storage::chunk::Sha256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,94 +18,85 @@ enum LfsOperation {
     Upload,
 }
 
-pub(super) async fn handle(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-    caller: &LfsCaller,
-    base: &str,
-) -> LfsHandlerResult {
-    // Without the caller's credentials in an action, git-lfs starts each transfer without any.
-    // The 401 then races with the upload, and the client often sees only a closed connection.
-    let credentials = request.headers().get(header::AUTHORIZATION);
-    let credentials =
-        credentials.and_then(|value| Some(("Authorization", value.to_str().ok()?.to_owned())));
-    let action = |path: &str| LfsAction {
-        href: format!("{base}/objects/{path}"),
-        header: credentials.clone().into_iter().collect(),
-    };
-    let batch: LfsBatchRequest = read_json_body(request).await?;
-    let operation = requested_operation(&batch, caller)?;
-    let is_sha256 = batch.hash_algo.is_none_or(|h| h == "sha256");
-    let checked: Vec<_> = batch
-        .objects
-        .iter()
-        .map(|o| check(o, is_sha256, operation))
-        .collect();
-    let ids: Vec<Sha256> = checked.iter().flatten().map(|(id, _)| *id).collect();
-    let presence = match operation {
-        LfsOperation::Upload => gateway.host.presence(volume, ids.clone(), true).await,
-        LfsOperation::Download => gateway.host.downloadable(volume, ids.clone()).await,
-    };
-    let presence = match presence {
-        // git-lfs uploads before git pushes, so the volume may not exist yet.
-        Err(LfsRefusal::NotFound(_)) if operation == LfsOperation::Upload => {
-            vec![LfsPresence::Absent; ids.len()]
-        }
-        done => done?,
-    };
-    let mut presence = presence.into_iter();
-    let mut objects = Vec::with_capacity(batch.objects.len());
-    for (requested, checked) in batch.objects.into_iter().zip(checked) {
-        let done = checked.and_then(|(id, size)| {
-            let availability = presence.next().unwrap_or(LfsPresence::Absent);
-            actions(operation, id, size, availability, action)
-        });
-        let (actions, error) = match done {
-            Ok(actions) => (actions, None),
-            Err(error) => (None, Some(error)),
+impl LfsCall<'_> {
+    pub(super) async fn batch(&self, request: Request<Incoming>, base: &str) -> LfsHandlerResult {
+        // Without the caller's credentials in an action, git-lfs starts each transfer without any.
+        // The 401 then races with the upload, and the client often sees only a closed connection.
+        let credentials = request.headers().get(header::AUTHORIZATION);
+        let credentials =
+            credentials.and_then(|value| Some(("Authorization", value.to_str().ok()?.to_owned())));
+        let action = |path: &str| LfsAction {
+            href: format!("{base}/objects/{path}"),
+            header: credentials.clone().into_iter().collect(),
         };
-        objects.push(LfsObjectResult {
-            oid: requested.oid,
-            size: requested.size,
-            actions,
-            error,
-        });
-    }
-    let response = LfsBatchResponse {
-        transfer: "basic",
-        objects,
-        hash_algo: "sha256",
-    };
-    Ok(json(StatusCode::OK, &response))
-}
-
-/// Returns the operation of a batch, if the batch as a whole is acceptable.
-fn requested_operation(
-    batch: &LfsBatchRequest,
-    caller: &LfsCaller,
-) -> Result<LfsOperation, LfsErrorResponse> {
-    let operation = match batch.operation.as_str() {
-        "download" => LfsOperation::Download,
-        "upload" => LfsOperation::Upload,
-        _ => {
-            let why = "the operation must be download or upload";
-            return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
+        let batch: LfsBatchRequest = read_json_body(request).await?;
+        let operation = self.requested_operation(&batch)?;
+        let is_sha256 = batch.hash_algo.is_none_or(|h| h == "sha256");
+        let requested = batch.objects.iter();
+        let checked: Vec<_> = requested.map(|o| check(o, is_sha256, operation)).collect();
+        let ids: Vec<Sha256> = checked.iter().flatten().map(|(id, _)| *id).collect();
+        let (host, volume) = (&self.gateway.host, &self.volume);
+        let presence = match operation {
+            LfsOperation::Upload => host.presence(volume, ids.clone(), true).await,
+            LfsOperation::Download => host.downloadable(volume, ids.clone()).await,
+        };
+        let presence = match presence {
+            // git-lfs uploads before git pushes, so the volume may not exist yet.
+            Err(LfsRefusal::NotFound(_)) if operation == LfsOperation::Upload => {
+                vec![LfsPresence::Absent; ids.len()]
+            }
+            done => done?,
+        };
+        let mut presence = presence.into_iter();
+        let mut objects = Vec::with_capacity(batch.objects.len());
+        for (requested, checked) in batch.objects.into_iter().zip(checked) {
+            let done = checked.and_then(|(id, size)| {
+                let availability = presence.next().unwrap_or(LfsPresence::Absent);
+                actions(operation, id, size, availability, action)
+            });
+            let (actions, error) = match done {
+                Ok(actions) => (actions, None),
+                Err(error) => (None, Some(error)),
+            };
+            objects.push(LfsObjectResult {
+                oid: requested.oid,
+                size: requested.size,
+                actions,
+                error,
+            });
         }
-    };
-    if operation == LfsOperation::Upload {
-        caller.require_write("upload")?;
+        let response = LfsBatchResponse {
+            transfer: "basic",
+            objects,
+            hash_algo: "sha256",
+        };
+        Ok(json(StatusCode::OK, &response))
     }
-    let transfers = batch.transfers.as_deref().unwrap_or_default();
-    if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
-        let why = "only the basic transfer adapter is supported";
-        return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
+
+    /// Returns the operation of a batch, if the batch as a whole is acceptable.
+    fn requested_operation(
+        &self,
+        batch: &LfsBatchRequest,
+    ) -> Result<LfsOperation, LfsErrorResponse> {
+        let operation = match batch.operation.as_str() {
+            "download" => LfsOperation::Download,
+            "upload" => LfsOperation::Upload,
+            _ => return Err(unprocessable("the operation must be download or upload")),
+        };
+        if operation == LfsOperation::Upload {
+            self.require_write("upload")?;
+        }
+        let transfers = batch.transfers.as_deref().unwrap_or_default();
+        if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
+            let why = "only the basic transfer adapter is supported";
+            return Err(unprocessable(why));
+        }
+        if batch.objects.len() > BATCH_OBJECTS_MAX {
+            let why = format!("more than {BATCH_OBJECTS_MAX} objects in one request");
+            return Err(error_response(StatusCode::PAYLOAD_TOO_LARGE, why));
+        }
+        Ok(operation)
     }
-    if batch.objects.len() > BATCH_OBJECTS_MAX {
-        let why = format!("more than {BATCH_OBJECTS_MAX} objects in one request");
-        return Err(error_response(StatusCode::PAYLOAD_TOO_LARGE, why));
-    }
-    Ok(operation)
 }
 
 fn object_error(status: StatusCode, message: impl Into<String>) -> LfsObjectError {
@@ -158,10 +147,7 @@ fn actions(
     }
     match (operation, availability) {
         (LfsOperation::Download, LfsPresence::Complete(_) | LfsPresence::Fetchable(_)) => {
-            Ok(Some(LfsActions {
-                download: Some(action(&id.to_string())),
-                ..LfsActions::default()
-            }))
+            Ok(Some([("download", action(&id.to_string()))].into()))
         }
         (LfsOperation::Download, other) => {
             let why = match other {
@@ -171,10 +157,10 @@ fn actions(
             Err(object_error(status(&why), why.to_string()))
         }
         (LfsOperation::Upload, LfsPresence::Complete(_)) => Ok(None),
-        (LfsOperation::Upload, _) => Ok(Some(LfsActions {
-            upload: Some(action(&format!("{id}?size={size}"))),
-            verify: Some(action("verify")),
-            ..LfsActions::default()
-        })),
+        (LfsOperation::Upload, _) => {
+            let upload = action(&format!("{id}?size={size}"));
+            let actions = [("upload", upload), ("verify", action("verify"))];
+            Ok(Some(actions.into()))
+        }
     }
 }

@@ -6,15 +6,15 @@ use hyper::{Request, StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::call::LfsCall;
 use super::locks::{LfsLock, LfsLockError, LfsLockPage, LfsLockTable};
-use super::route::LfsCaller;
 use super::wire::{
     self, LfsErrorResponse, LfsHandlerResult, error_response, io_refusal, read_json_body,
+    unprocessable,
 };
-use super::{LOCKS_LISTED_MAX, LfsGateway, LfsRefusal};
+use super::{LOCKS_LISTED_MAX, LfsRefusal};
 use crate::base::access::AccessRights;
 use crate::base::clock;
-use crate::base::id::VolumeName;
 use crate::interfaces::http::decode_escapes;
 
 /// Number of locks per page if the request sets no limit.
@@ -46,98 +46,73 @@ struct LfsLockFilter {
     limit: Option<usize>,
 }
 
-pub(super) async fn lock(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-    caller: &LfsCaller,
-) -> LfsHandlerResult {
-    let params: LfsLockRequest = read_json_body(request).await?;
-    let owner = caller.name.clone();
-    let done = with_locks(gateway, volume, move |locks| {
-        locks.lock(&params.path, &owner, clock::now_ns() / 1_000_000_000)
-    });
-    let (id, lock) = done.await?;
-    let response = json!({ "lock": lock.to_api_json(id) });
-    Ok(wire::json(StatusCode::CREATED, &response))
-}
+impl LfsCall<'_> {
+    pub(super) async fn lock(&self, request: Request<Incoming>) -> LfsHandlerResult {
+        let params: LfsLockRequest = read_json_body(request).await?;
+        let owner = self.name.clone();
+        let done = self.with_locks(move |locks| {
+            locks.lock(&params.path, &owner, clock::now_ns() / 1_000_000_000)
+        });
+        let (id, lock) = done.await?;
+        let response = json!({ "lock": lock.to_api_json(id) });
+        Ok(wire::json(StatusCode::CREATED, &response))
+    }
 
-pub(super) async fn unlock(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-    caller: &LfsCaller,
-    id: u64,
-) -> LfsHandlerResult {
-    let params: LfsUnlockRequest = read_json_body(request).await?;
-    let owner = caller.name.clone();
-    let is_admin = caller.grant.rights >= AccessRights::Admin;
-    let done = with_locks(gateway, volume, move |locks| {
-        match locks.unlock(id, &owner, params.force && is_admin) {
-            Err(LfsLockError::NotOwner(owner)) if params.force => Ok(Err(owner)),
-            unlocked => unlocked.map(Ok),
-        }
-    });
-    let lock = done.await?.map_err(|owner| {
-        let why = format!("breaking the lock of {owner} needs a token with --rights admin");
-        error_response(StatusCode::FORBIDDEN, why)
-    })?;
-    let response = json!({ "lock": lock.to_api_json(id) });
-    Ok(wire::json(StatusCode::OK, &response))
-}
+    pub(super) async fn unlock(&self, request: Request<Incoming>, id: u64) -> LfsHandlerResult {
+        let params: LfsUnlockRequest = read_json_body(request).await?;
+        let owner = self.name.clone();
+        let is_admin = self.grant.rights >= AccessRights::Admin;
+        let done = self.with_locks(move |locks| {
+            match locks.unlock(id, &owner, params.force && is_admin) {
+                Err(LfsLockError::NotOwner(owner)) if params.force => {
+                    Err(LfsLockError::NotAdmin(owner))
+                }
+                unlocked => unlocked,
+            }
+        });
+        let lock = done.await?;
+        let response = json!({ "lock": lock.to_api_json(id) });
+        Ok(wire::json(StatusCode::OK, &response))
+    }
 
-pub(super) async fn list(gateway: &LfsGateway, uri: &Uri, volume: &VolumeName) -> LfsHandlerResult {
-    let filter = parse_filter(uri.query().unwrap_or_default())?;
-    let page = with_locks(gateway, volume, move |locks| {
-        Ok(
-            locks.list(filter.from, page_size(filter.limit), |id, lock| {
-                filter.id.is_none_or(|want| want == id)
-                    && filter.path.as_ref().is_none_or(|want| *want == lock.path)
-            }),
-        )
-    });
-    let page = page.await?;
-    let response = with_next(json!({ "locks": locks_to_json(&page.locks) }), &page);
-    Ok(wire::json(StatusCode::OK, &response))
-}
+    pub(super) async fn list_locks(&self, uri: &Uri) -> LfsHandlerResult {
+        let filter = parse_filter(uri.query().unwrap_or_default())?;
+        let (from, limit) = (filter.from, page_size(filter.limit));
+        let is_wanted = move |id: u64, lock: &LfsLock| {
+            filter.id.is_none_or(|want| want == id)
+                && filter.path.as_ref().is_none_or(|want| *want == lock.path)
+        };
+        let page = self.with_locks(move |locks| Ok(locks.list(from, limit, is_wanted)));
+        let LfsLockPage { locks, next } = page.await?;
+        page_response(json!({ "locks": locks_to_json(&locks) }), next)
+    }
 
-pub(super) async fn verify(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-    caller: &LfsCaller,
-) -> LfsHandlerResult {
-    let params: LfsVerifyLocksRequest = read_json_body(request).await?;
-    let from = cursor(params.cursor.as_deref())?;
-    let page = match gateway.host.dir(volume, false).await {
-        // git-lfs verifies locks before the first push, when the volume does not exist yet.
-        Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
-        _ => {
-            let all = with_locks(gateway, volume, move |locks| {
-                Ok(locks.list(from, page_size(params.limit), |_, _| true))
-            });
-            all.await?
-        }
-    };
-    let (ours, theirs): (Vec<_>, Vec<_>) = page
-        .locks
-        .iter()
-        .cloned()
-        .partition(|(_, lock)| lock.owner == caller.name);
-    let response = json!({ "ours": locks_to_json(&ours), "theirs": locks_to_json(&theirs) });
-    Ok(wire::json(StatusCode::OK, &with_next(response, &page)))
-}
+    pub(super) async fn verify_locks(&self, request: Request<Incoming>) -> LfsHandlerResult {
+        let params: LfsVerifyLocksRequest = read_json_body(request).await?;
+        let from = cursor(params.cursor.as_deref())?;
+        let limit = page_size(params.limit);
+        let all = move |locks: &mut LfsLockTable| Ok(locks.list(from, limit, |_, _| true));
+        let LfsLockPage { locks, next } = match self.gateway.host.dir(&self.volume, false).await {
+            // git-lfs verifies locks before the first push, when the volume does not exist yet.
+            Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
+            _ => self.with_locks(all).await?,
+        };
+        let is_ours = |(_, lock): &(u64, LfsLock)| lock.owner == self.name;
+        let (ours, theirs): (Vec<_>, Vec<_>) = locks.into_iter().partition(is_ours);
+        let body = json!({ "ours": locks_to_json(&ours), "theirs": locks_to_json(&theirs) });
+        page_response(body, next)
+    }
 
-/// Runs `work` on a volume's locks on a blocking thread.
-async fn with_locks<T: Send + 'static>(
-    gateway: &LfsGateway,
-    volume: &VolumeName,
-    work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError> + Send + 'static,
-) -> Result<T, LfsErrorResponse> {
-    let state = gateway.volume_state(volume, false).await?;
-    let done = tokio::task::spawn_blocking(move || state.with_locks(work)).await;
-    let done = done.map_err(|e| LfsRefusal::Failed(e.to_string()))?;
-    done.map_err(|e| lock_error_response(&e))
+    /// Runs `work` on a volume's locks on a blocking thread.
+    async fn with_locks<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError> + Send + 'static,
+    ) -> Result<T, LfsErrorResponse> {
+        let state = self.gateway.volume_state(&self.volume, false).await?;
+        let done = tokio::task::spawn_blocking(move || state.with_locks(work)).await;
+        let done = done.map_err(|e| LfsRefusal::Failed(e.to_string()))?;
+        done.map_err(|e| lock_error_response(&e))
+    }
 }
 
 fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
@@ -149,24 +124,21 @@ fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
         LfsLockError::Path(_) => StatusCode::UNPROCESSABLE_ENTITY,
         LfsLockError::TooMany => StatusCode::INSUFFICIENT_STORAGE,
         LfsLockError::Absent(_) => StatusCode::NOT_FOUND,
-        LfsLockError::NotOwner(_) => StatusCode::FORBIDDEN,
+        LfsLockError::NotOwner(_) | LfsLockError::NotAdmin(_) => StatusCode::FORBIDDEN,
         LfsLockError::Io(what, e) => return io_refusal(what, e).into(),
     };
     error_response(status, e.to_string())
 }
 
 fn locks_to_json(locks: &[(u64, LfsLock)]) -> Vec<serde_json::Value> {
-    locks
-        .iter()
-        .map(|(id, lock)| lock.to_api_json(*id))
-        .collect()
+    Vec::from_iter(locks.iter().map(|(id, lock)| lock.to_api_json(*id)))
 }
 
-fn with_next(mut response: serde_json::Value, page: &LfsLockPage) -> serde_json::Value {
-    if let (Some(next), Some(all)) = (page.next, response.as_object_mut()) {
-        all.insert("next_cursor".to_owned(), next.to_string().into());
+fn page_response(mut body: serde_json::Value, next: Option<u64>) -> LfsHandlerResult {
+    if let Some(next) = next {
+        body["next_cursor"] = next.to_string().into();
     }
-    response
+    Ok(wire::json(StatusCode::OK, &body))
 }
 
 /// Returns the page size. Never 0, so pagination always advances.
@@ -180,12 +152,8 @@ fn page_size(limit: Option<usize>) -> usize {
 fn cursor(text: Option<&str>) -> Result<u64, LfsErrorResponse> {
     match text {
         None | Some("") => Ok(0),
-        Some(text) => text.parse().map_err(|_| invalid_parameter("cursor")),
+        Some(text) => text.parse().map_err(|_| unprocessable("invalid cursor")),
     }
-}
-
-fn invalid_parameter(what: &str) -> LfsErrorResponse {
-    error_response(StatusCode::UNPROCESSABLE_ENTITY, format!("invalid {what}"))
 }
 
 fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
@@ -194,7 +162,7 @@ fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = decode_escapes(&value.replace('+', " "));
         let value = value.and_then(|bytes| String::from_utf8(bytes).ok());
-        let value = value.ok_or_else(|| invalid_parameter("query"))?;
+        let value = value.ok_or_else(|| unprocessable("invalid query"))?;
         if value.is_empty() {
             continue;
         }
@@ -203,7 +171,7 @@ fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
             // Ids start at 1, so an unparsable id matches no lock.
             "id" => out.id = Some(value.parse().unwrap_or(0)),
             "cursor" => out.from = cursor(Some(&value))?,
-            "limit" => out.limit = Some(value.parse().map_err(|_| invalid_parameter("limit"))?),
+            "limit" => out.limit = Some(value.parse().map_err(|_| unprocessable("invalid limit"))?),
             _ => {}
         }
     }

@@ -60,6 +60,8 @@ pub(super) enum LfsLockError {
     Absent(u64),
     #[error("the lock is held by {0}; use `git lfs unlock --force` to remove it")]
     NotOwner(String),
+    #[error("breaking the lock of {0} needs a token with --rights admin")]
+    NotAdmin(String),
     #[error("could not {0}")]
     Io(&'static str, #[source] io::Error),
 }
@@ -124,14 +126,12 @@ impl LfsLockTable {
         if self.stored.locks.len() >= LOCKS_MAX {
             return Err(LfsLockError::TooMany);
         }
-        let (id, lock) = (
-            self.stored.next,
-            LfsLock {
-                path: path.to_owned(),
-                since: now,
-                owner: owner.to_owned(),
-            },
-        );
+        let id = self.stored.next;
+        let lock = LfsLock {
+            path: path.to_owned(),
+            since: now,
+            owner: owner.to_owned(),
+        };
         self.stored.locks.insert(id, lock.clone());
         self.stored.next += 1;
         if let Err(e) = self.write() {
@@ -152,11 +152,8 @@ impl LfsLockTable {
         if lock.owner != owner && !force {
             return Err(LfsLockError::NotOwner(lock.owner.clone()));
         }
-        let lock = self
-            .stored
-            .locks
-            .remove(&id)
-            .ok_or(LfsLockError::Absent(id))?;
+        let lock = lock.clone();
+        self.stored.locks.remove(&id);
         if let Err(e) = self.write() {
             self.stored.locks.insert(id, lock);
             return Err(e);
@@ -173,15 +170,10 @@ impl LfsLockTable {
     ) -> LfsLockPage {
         let all = self.stored.locks.range(from..);
         let mut wanted = all.filter(|(id, l)| is_wanted(**id, l));
-        let locks = wanted
-            .by_ref()
-            .take(limit)
-            .map(|(id, l)| (*id, l.clone()))
-            .collect();
-        LfsLockPage {
-            locks,
-            next: wanted.next().map(|(id, _)| *id),
-        }
+        let page = wanted.by_ref().take(limit);
+        let locks = page.map(|(id, lock)| (*id, lock.clone())).collect();
+        let next = wanted.next().map(|(id, _)| *id);
+        LfsLockPage { locks, next }
     }
 }
 

@@ -1,18 +1,15 @@
-//! Routing and authorization for the git-lfs API.
-
-use std::sync::Arc;
+//! The routes of the git-lfs API, and the rights that each needs.
 
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode, Uri};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::wire::{LfsErrorResponse, LfsHandlerResult, error_response, unauthorized};
-use super::{LfsGateway, LfsRefusal, LfsResult, WAIT_TIMEOUT, batch, locking, transfer};
-use crate::base::access::{AccessGrant, AccessRights};
+use super::LfsGateway;
+use super::call::LfsCall;
+use super::wire::{LfsErrorResponse, LfsHandlerResult, error_response};
 use crate::base::id::VolumeName;
-use crate::interfaces::http::{HttpPeer, parse_credentials, with_allow};
+use crate::interfaces::http::{HttpPeer, with_allow};
 use crate::storage::chunk::Sha256;
 
 /// The API path prefix following the volume name.
@@ -31,30 +28,6 @@ enum LfsRoute {
     Unlock(u64),
 }
 
-/// An authenticated client.
-#[derive(Debug)]
-pub(super) struct LfsCaller {
-    /// The permissions of the client's token.
-    pub(super) grant: AccessGrant,
-    /// The owner name for the client's locks.
-    pub(super) name: String,
-}
-
-impl LfsCaller {
-    /// Checks for write access.
-    ///
-    /// # Errors
-    /// Returns a 403 response for a read-only token.
-    pub(super) fn require_write(&self, what: &str) -> Result<(), LfsErrorResponse> {
-        if self.grant.rights >= AccessRights::Write {
-            return Ok(());
-        }
-        let hint = self.grant.write_hint();
-        let why = format!("this token may read but not {what}: {hint}");
-        Err(error_response(StatusCode::FORBIDDEN, why))
-    }
-}
-
 /// Returns whether `path` belongs to the git-lfs API.
 pub(super) fn is_lfs(path: &str) -> bool {
     let inside = path.strip_prefix('/').and_then(|p| p.split_once(ROOT));
@@ -67,34 +40,27 @@ pub(super) async fn serve(
     peer: HttpPeer,
 ) -> LfsHandlerResult {
     let (volume, route) = parse_route(request.method(), request.uri().path())?;
-    let caller = authenticate(gateway, request.headers(), &volume)?;
+    let call = LfsCall::authenticate(gateway, request.headers(), volume)?;
+    match route {
+        LfsRoute::Upload(_) | LfsRoute::Verify => call.require_write("upload")?,
+        LfsRoute::Lock => call.require_write("lock")?,
+        LfsRoute::LocksVerify => call.require_write("verify locks")?,
+        LfsRoute::Unlock(_) => call.require_write("unlock")?,
+        // A batch names its operation in the body.
+        LfsRoute::Batch | LfsRoute::Download(_) | LfsRoute::Locks => {}
+    }
     match route {
         LfsRoute::Batch => {
-            let base = base_url(request.uri(), request.headers(), peer, &volume)?;
-            batch::handle(gateway, request, &volume, &caller, &base).await
+            let base = base_url(request.uri(), request.headers(), peer, &call.volume)?;
+            call.batch(request, &base).await
         }
-        LfsRoute::Download(id) => transfer::download(gateway, &request, &volume, id).await,
-        LfsRoute::Upload(id) => {
-            caller.require_write("upload")?;
-            transfer::upload(gateway, request, &volume, id).await
-        }
-        LfsRoute::Verify => {
-            caller.require_write("upload")?;
-            transfer::verify(gateway, request, &volume).await
-        }
-        LfsRoute::Lock => {
-            caller.require_write("lock")?;
-            locking::lock(gateway, request, &volume, &caller).await
-        }
-        LfsRoute::Locks => locking::list(gateway, request.uri(), &volume).await,
-        LfsRoute::LocksVerify => {
-            caller.require_write("verify locks")?;
-            locking::verify(gateway, request, &volume, &caller).await
-        }
-        LfsRoute::Unlock(id) => {
-            caller.require_write("unlock")?;
-            locking::unlock(gateway, request, &volume, &caller, id).await
-        }
+        LfsRoute::Download(id) => call.download(&request, id).await,
+        LfsRoute::Upload(id) => call.upload(request, id).await,
+        LfsRoute::Verify => call.verify_object(request).await,
+        LfsRoute::Lock => call.lock(request).await,
+        LfsRoute::Locks => call.list_locks(request.uri()).await,
+        LfsRoute::LocksVerify => call.verify_locks(request).await,
+        LfsRoute::Unlock(id) => call.unlock(request, id).await,
     }
 }
 
@@ -106,58 +72,28 @@ fn parse_route(method: &Method, path: &str) -> Result<(VolumeName, LfsRoute), Lf
         .ok_or_else(not_found)?;
     let volume = volume.parse().map_err(|_| not_found())?;
     let words: Vec<&str> = rest.splitn(4, '/').collect();
-    let (route, wanted) = match (words.as_slice(), method) {
-        (["objects", "batch"], _) => (LfsRoute::Batch, &Method::POST),
-        (["objects", "verify"], _) => (LfsRoute::Verify, &Method::POST),
-        (["objects", id], m) => {
-            let id = id.parse().map_err(|_| not_found())?;
-            if m == Method::PUT {
-                (LfsRoute::Upload(id), &Method::PUT)
-            } else {
-                (LfsRoute::Download(id), &Method::GET)
-            }
-        }
-        (["locks"], &Method::POST) => (LfsRoute::Lock, &Method::POST),
-        (["locks"], _) => (LfsRoute::Locks, &Method::GET),
-        (["locks", "verify"], _) => (LfsRoute::LocksVerify, &Method::POST),
+    let parse_id = |id: &str| id.parse::<Sha256>().map_err(|_| not_found());
+    let (route, allowed) = match (words.as_slice(), method) {
+        (["objects", "batch"], _) => (LfsRoute::Batch, "POST"),
+        (["objects", "verify"], _) => (LfsRoute::Verify, "POST"),
+        (["objects", id], &Method::PUT) => (LfsRoute::Upload(parse_id(id)?), "PUT"),
+        (["objects", id], _) => (LfsRoute::Download(parse_id(id)?), "GET, HEAD, PUT"),
+        (["locks"], &Method::POST) => (LfsRoute::Lock, "POST"),
+        (["locks"], _) => (LfsRoute::Locks, "GET, HEAD, POST"),
+        (["locks", "verify"], _) => (LfsRoute::LocksVerify, "POST"),
         (["locks", id, "unlock"], _) => {
             let id = id.parse().map_err(|_| not_found())?;
-            (LfsRoute::Unlock(id), &Method::POST)
+            (LfsRoute::Unlock(id), "POST")
         }
         _ => return Err(not_found()),
     };
-    // Treat HEAD as GET. hyper omits the body.
-    if method != wanted && !(*wanted == Method::GET && method == Method::HEAD) {
-        let allowed = match route {
-            LfsRoute::Download(_) => "GET, HEAD, PUT",
-            LfsRoute::Locks => "GET, HEAD, POST",
-            _ => "POST",
-        };
+    // HEAD is served as GET. hyper omits the body.
+    if !allowed.split(", ").any(|name| method == name) {
         let why = format!("only {allowed} here");
         let response = error_response(StatusCode::METHOD_NOT_ALLOWED, why);
         return Err(Box::new(with_allow(*response, allowed)));
     }
     Ok((volume, route))
-}
-
-fn authenticate(
-    gateway: &LfsGateway,
-    headers: &HeaderMap,
-    volume: &VolumeName,
-) -> Result<LfsCaller, LfsErrorResponse> {
-    let credentials = parse_credentials(headers).ok_or_else(unauthorized)?;
-    let grant = gateway.host.access(&credentials.token);
-    let grant = grant.ok_or_else(unauthorized)?;
-    grant
-        .require_whole_volume(volume)
-        .map_err(|why| error_response(StatusCode::FORBIDDEN, why))?;
-    // The client chooses the user name freely, so a named token's locks also carry the token's name.
-    let name = match (credentials.name, grant.is_named) {
-        (Some(user), true) => format!("{user} ({})", grant.name),
-        (None, true) => grant.name.clone(),
-        (user, false) => user.unwrap_or_else(|| "cell".to_owned()),
-    };
-    Ok(LfsCaller { grant, name })
 }
 
 /// Builds the API base URL from the scheme and host used by the client.
@@ -177,14 +113,6 @@ fn base_url(
     })?;
     let scheme = if peer.secure { "https" } else { "http" };
     Ok(format!("{scheme}://{host}/{volume}.git/info/lfs"))
-}
-
-/// Waits for a free transfer slot.
-pub(super) async fn acquire_slot(slots: &Arc<Semaphore>) -> LfsResult<OwnedSemaphorePermit> {
-    match tokio::time::timeout(WAIT_TIMEOUT, slots.clone().acquire_owned()).await {
-        Ok(Ok(slot)) => Ok(slot),
-        _ => Err(LfsRefusal::Busy("too many transfers at once".to_owned())),
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -12,16 +13,17 @@ use hyper::header::{self, HeaderMap};
 use hyper::{Method, Request, StatusCode};
 use tempfile::TempPath;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::route::acquire_slot;
+use super::call::LfsCall;
 use super::wire::{
     LfsErrorResponse, LfsHandlerResult, LfsObjectSpec, error_response, io_refusal, json,
-    read_json_body,
+    read_json_body, unprocessable,
 };
 use super::{
-    BUFFER_BYTES, EMPTY_ID, LfsGateway, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, parse_id,
+    BUFFER_BYTES, EMPTY_ID, LfsPresence, LfsRefusal, LfsResult, OBJECT_BYTES_MAX, WAIT_TIMEOUT,
+    parse_id,
 };
-use crate::base::id::VolumeName;
 use crate::base::precondition::ConditionVerdict;
 use crate::base::sha256::Sha256Hasher;
 use crate::interfaces::http::{
@@ -32,71 +34,119 @@ use crate::storage::chunk::Sha256;
 
 const CONTENT_TYPE: &str = "application/octet-stream";
 
-pub(super) async fn download(
-    gateway: &LfsGateway,
-    request: &Request<Incoming>,
-    volume: &VolumeName,
-    id: Sha256,
-) -> LfsHandlerResult {
-    let slot = acquire_slot(&gateway.downloads).await?;
-    let source = match id {
-        EMPTY_ID => None,
-        _ => Some(gateway.host.open(volume, id).await?),
-    };
-    let len = source.as_ref().map_or(0, |source| source.len());
-    let tag = format!("\"{id}\"");
-    let mut response = build_response(StatusCode::OK, CONTENT_TYPE, "");
-    set_header(&mut response, header::ETAG, &tag);
-    set_header(&mut response, header::CACHE_CONTROL, "private, no-cache");
-    match parse_conditions(request.headers()).evaluate(Some((&id.to_string(), None))) {
-        ConditionVerdict::Proceed => {}
-        ConditionVerdict::Changed => {
-            let why = format!("the object's ETag is {tag}");
-            return Err(error_response(StatusCode::PRECONDITION_FAILED, why));
+impl LfsCall<'_> {
+    pub(super) async fn download(
+        &self,
+        request: &Request<Incoming>,
+        id: Sha256,
+    ) -> LfsHandlerResult {
+        let slot = acquire_slot(&self.gateway.downloads).await?;
+        let source = match id {
+            EMPTY_ID => None,
+            _ => Some(self.gateway.host.open(&self.volume, id).await?),
+        };
+        let len = source.as_ref().map_or(0, |source| source.len());
+        let tag = format!("\"{id}\"");
+        let mut response = build_response(StatusCode::OK, CONTENT_TYPE, "");
+        set_header(&mut response, header::ETAG, &tag);
+        set_header(&mut response, header::CACHE_CONTROL, "private, no-cache");
+        match parse_conditions(request.headers()).evaluate(Some((&id.to_string(), None))) {
+            ConditionVerdict::Proceed => {}
+            ConditionVerdict::Changed => {
+                let why = format!("the object's ETag is {tag}");
+                return Err(error_response(StatusCode::PRECONDITION_FAILED, why));
+            }
+            ConditionVerdict::Unchanged => {
+                *response.status_mut() = StatusCode::NOT_MODIFIED;
+                return Ok(response);
+            }
         }
-        ConditionVerdict::Unchanged => {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            return Ok(response);
+        let range = requested_range((request.method(), request.headers()), &tag, len);
+        let Some(bytes) = range.bytes(len) else {
+            let why = format!("object {id} has {len} bytes");
+            let mut refusal = error_response(StatusCode::RANGE_NOT_SATISFIABLE, why);
+            range.describe(&mut refusal, len);
+            return Err(refusal);
+        };
+        range.describe(&mut response, len);
+        let sent = bytes.end - bytes.start;
+        set_header(&mut response, header::CONTENT_LENGTH, sent);
+        set_header(&mut response, header::ACCEPT_RANGES, "bytes");
+        set_header(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+        if let Some(source) = source.filter(|_| request.method() != Method::HEAD) {
+            *response.body_mut() = stream_range(source, bytes, BUFFER_BYTES, slot);
         }
+        Ok(response)
     }
-    let range = requested_range((request.method(), request.headers()), &tag, len);
-    let Some(bytes) = range.bytes(len) else {
-        let why = format!("object {id} has {len} bytes");
-        let mut refusal = error_response(StatusCode::RANGE_NOT_SATISFIABLE, why);
-        range.describe(&mut refusal, len);
-        return Err(refusal);
-    };
-    range.describe(&mut response, len);
-    let sent = bytes.end - bytes.start;
-    set_header(&mut response, header::CONTENT_LENGTH, sent);
-    set_header(&mut response, header::ACCEPT_RANGES, "bytes");
-    set_header(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-    if let Some(source) = source.filter(|_| request.method() != Method::HEAD) {
-        *response.body_mut() = stream_range(source, bytes, BUFFER_BYTES, slot);
-    }
-    Ok(response)
-}
 
-pub(super) async fn upload(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-    id: Sha256,
-) -> LfsHandlerResult {
-    let (head, mut body) = request.into_parts();
-    let store = async {
-        let size = upload_size(head.uri.query().unwrap_or_default(), &head.headers)?;
-        let _slot = acquire_slot(&gateway.uploads).await?;
-        if let Some(file) = receive(gateway, &mut body, volume, size, id).await? {
-            gateway.host.store_upload(volume, id, file).await?;
+    pub(super) async fn upload(&self, request: Request<Incoming>, id: Sha256) -> LfsHandlerResult {
+        let (head, mut body) = request.into_parts();
+        let store = async {
+            let size = upload_size(head.uri.query().unwrap_or_default(), &head.headers)?;
+            let _slot = acquire_slot(&self.gateway.uploads).await?;
+            if let Some(file) = self.receive(&mut body, size, id).await? {
+                let host = &self.gateway.host;
+                host.store_upload(&self.volume, id, file).await?;
+            }
+            Ok(build_response(StatusCode::OK, CONTENT_TYPE, ""))
+        };
+        let stored: LfsHandlerResult = store.await;
+        if stored.is_err() {
+            drain_body(body).await;
         }
-        Ok(build_response(StatusCode::OK, CONTENT_TYPE, ""))
-    };
-    let stored: LfsHandlerResult = store.await;
-    if stored.is_err() {
-        drain_body(body).await;
+        stored
     }
-    stored
+
+    /// Writes the body to a temporary file and verifies size and hash. Returns `None` for the empty
+    /// object.
+    async fn receive(
+        &self,
+        body: &mut Incoming,
+        size: u64,
+        id: Sha256,
+    ) -> Result<Option<TempPath>, LfsErrorResponse> {
+        let state = self.gateway.volume_state(&self.volume, true).await?;
+        let (send, buffers) = channel(QUEUED_BUFFERS);
+        let writing = tokio::task::spawn_blocking(move || write(&state.incoming, buffers));
+        let came = feed(body, size, &send).await;
+        drop(send);
+        let written = writing.await.map_err(io::Error::other).flatten();
+        // Report a disk error first, because a disk error also causes a short upload.
+        let (file, sha256) = written.map_err(|e| io_refusal("store an upload", &e))?;
+        let came = came?;
+        if came != size {
+            let why = format!("received {came} bytes, expected {size}");
+            return Err(unprocessable(why));
+        }
+        if sha256 != id {
+            return Err(LfsRefusal::HashMismatch(id).into());
+        }
+        Ok((size > 0).then_some(file))
+    }
+
+    pub(super) async fn verify_object(&self, request: Request<Incoming>) -> LfsHandlerResult {
+        let requested: LfsObjectSpec = read_json_body(request).await?;
+        let id = parse_id(&requested.oid).map_err(|e| unprocessable(e.to_string()))?;
+        let presence = if id == EMPTY_ID {
+            LfsPresence::Complete(0)
+        } else {
+            let all = self.gateway.host.presence(&self.volume, vec![id], false);
+            all.await?.pop().unwrap_or(LfsPresence::Absent)
+        };
+        match presence {
+            LfsPresence::Complete(len) if u64::try_from(requested.size) == Ok(len) => {
+                Ok(json(StatusCode::OK, &serde_json::json!({})))
+            }
+            LfsPresence::Complete(len) => {
+                let why = format!("object {id} has {len} bytes, not {}", requested.size);
+                Err(unprocessable(why))
+            }
+            LfsPresence::Partial(_) | LfsPresence::Fetchable(_) => {
+                Err(LfsRefusal::Partial(id).into())
+            }
+            LfsPresence::Absent => Err(LfsRefusal::Absent(id).into()),
+        }
+    }
 }
 
 /// Returns the upload size. The `size` parameter from the batch response and `Content-Length` must
@@ -109,58 +159,24 @@ fn upload_size(query: &str, headers: &HeaderMap) -> Result<u64, LfsErrorResponse
     let declared = query.split('&').find_map(|p| p.strip_prefix("size="));
     let sent = headers.get(header::CONTENT_LENGTH);
     let sent = sent.and_then(|v| v.to_str().ok());
-    let (size, sent) = match (declared, sent) {
-        (None, None) => {
-            let why = "an upload needs a Content-Length header or a size parameter";
-            return Err(error_response(StatusCode::LENGTH_REQUIRED, why));
-        }
-        (Some(declared), None) => (number(declared), number(declared)),
-        (None, Some(sent)) => (number(sent), number(sent)),
-        (Some(declared), Some(sent)) => (number(declared), number(sent)),
+    let Some(size) = declared.or(sent) else {
+        let why = "an upload needs a Content-Length header or a size parameter";
+        return Err(error_response(StatusCode::LENGTH_REQUIRED, why));
     };
     if headers.contains_key(header::CONTENT_ENCODING) {
         let why = "Content-Encoding is not supported for uploads";
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
-    match (size, sent) {
+    match (number(size), number(sent.unwrap_or(size))) {
         (Some(size), Some(sent)) if size == sent && size <= OBJECT_BYTES_MAX => Ok(size),
         (Some(size), Some(_)) if size > OBJECT_BYTES_MAX => {
             let why = format!("an object may have at most {OBJECT_BYTES_MAX} bytes");
-            Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why))
+            Err(unprocessable(why))
         }
-        _ => Err(error_response(
-            StatusCode::UNPROCESSABLE_ENTITY,
+        _ => Err(unprocessable(
             "the size parameter is invalid or differs from Content-Length",
         )),
     }
-}
-
-/// Writes the body to a temporary file and verifies size and hash. Returns `None` for the empty
-/// object.
-async fn receive(
-    gateway: &LfsGateway,
-    body: &mut Incoming,
-    volume: &VolumeName,
-    size: u64,
-    id: Sha256,
-) -> Result<Option<TempPath>, LfsErrorResponse> {
-    let state = gateway.volume_state(volume, true).await?;
-    let (send, buffers) = channel(QUEUED_BUFFERS);
-    let writing = tokio::task::spawn_blocking(move || write(state.incoming(), buffers));
-    let came = feed(body, size, &send).await;
-    drop(send);
-    let written = writing.await.map_err(io::Error::other).flatten();
-    // Report a disk error first, because a disk error also causes a short upload.
-    let (file, sha256) = written.map_err(|e| io_refusal("store an upload", &e))?;
-    let came = came?;
-    if came != size {
-        let why = format!("received {came} bytes, expected {size}");
-        return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
-    }
-    if sha256 != id {
-        return Err(LfsRefusal::HashMismatch(id).into());
-    }
-    Ok((size > 0).then_some(file))
 }
 
 /// Forwards the body to the writer thread until either ends. Returns the number of bytes received.
@@ -183,7 +199,7 @@ async fn feed(
         came += buffer.len() as u64;
         if came > size {
             let why = format!("received more than the declared {size} bytes");
-            return Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why));
+            return Err(unprocessable(why));
         }
         if send.send(buffer).await.is_err() {
             break;
@@ -203,29 +219,10 @@ fn write(dir: &Path, mut buffers: Receiver<Bytes>) -> io::Result<(TempPath, Sha2
     Ok((file.into_temp_path(), Sha256(hash.finish())))
 }
 
-pub(super) async fn verify(
-    gateway: &LfsGateway,
-    request: Request<Incoming>,
-    volume: &VolumeName,
-) -> LfsHandlerResult {
-    let requested: LfsObjectSpec = read_json_body(request).await?;
-    let id = parse_id(&requested.oid)
-        .map_err(|e| error_response(StatusCode::UNPROCESSABLE_ENTITY, format!("{e}")))?;
-    let presence = if id == EMPTY_ID {
-        LfsPresence::Complete(0)
-    } else {
-        let all = gateway.host.presence(volume, vec![id], false).await?;
-        all.into_iter().next().unwrap_or(LfsPresence::Absent)
-    };
-    match presence {
-        LfsPresence::Complete(len) if u64::try_from(requested.size) == Ok(len) => {
-            Ok(json(StatusCode::OK, &serde_json::json!({})))
-        }
-        LfsPresence::Complete(len) => {
-            let why = format!("object {id} has {len} bytes, not {}", requested.size);
-            Err(error_response(StatusCode::UNPROCESSABLE_ENTITY, why))
-        }
-        LfsPresence::Partial(_) | LfsPresence::Fetchable(_) => Err(LfsRefusal::Partial(id).into()),
-        LfsPresence::Absent => Err(LfsRefusal::Absent(id).into()),
+/// Waits for a free transfer slot.
+async fn acquire_slot(slots: &Arc<Semaphore>) -> LfsResult<OwnedSemaphorePermit> {
+    match tokio::time::timeout(WAIT_TIMEOUT, slots.clone().acquire_owned()).await {
+        Ok(Ok(slot)) => Ok(slot),
+        _ => Err(LfsRefusal::Busy("too many transfers at once".to_owned())),
     }
 }

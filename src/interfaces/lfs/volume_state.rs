@@ -16,7 +16,8 @@ use crate::base::sync::lock;
 /// The upload directory and lock table of a volume.
 #[derive(Debug)]
 pub(super) struct LfsVolumeState {
-    incoming: PathBuf,
+    /// The directory for uploads in progress.
+    pub(super) incoming: PathBuf,
     locks_path: PathBuf,
     /// Loaded lazily, so a damaged lock file does not block uploads.
     locks: Mutex<Option<LfsLockTable>>,
@@ -34,11 +35,6 @@ impl LfsVolumeState {
             locks_path: dir.join("locks"),
             locks: Mutex::default(),
         })
-    }
-
-    /// Returns the directory for uploads in progress.
-    pub(super) fn incoming(&self) -> &Path {
-        &self.incoming
     }
 
     /// Runs `work` on the lock table. Blocks on disk I/O, so must not run on an async worker
@@ -71,11 +67,9 @@ impl LfsGateway {
             return Ok(Arc::clone(state));
         }
         let opened = tokio::task::spawn_blocking(move || LfsVolumeState::open(&dir));
-        let opened = opened.await.map_err(io::Error::other);
-        let state = opened
-            .flatten()
-            .map_err(|e| io_refusal("open the git-lfs directory of the volume", &e))?;
-        let state = Arc::new(state);
+        let state = opened.await.map_err(io::Error::other).flatten();
+        let what = "open the git-lfs directory of the volume";
+        let state = Arc::new(state.map_err(|e| io_refusal(what, &e))?);
         volumes.insert(volume.clone(), Arc::clone(&state));
         Ok(state)
     }

@@ -57,16 +57,8 @@ pub(super) struct LfsObjectResult {
     pub(super) error: Option<LfsObjectError>,
 }
 
-/// The requests the client should make next.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct LfsActions {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) download: Option<LfsAction>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) upload: Option<LfsAction>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) verify: Option<LfsAction>,
-}
+/// The requests that the client should make next, by name.
+pub(super) type LfsActions = BTreeMap<&'static str, LfsAction>;
 
 /// The URL for an action. Never expires, because every request is authenticated separately.
 #[derive(Debug, Serialize)]
@@ -93,6 +85,11 @@ pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response<Resp
 /// Builds an error response.
 pub(super) fn error_response(status: StatusCode, why: impl Into<String>) -> LfsErrorResponse {
     Box::new(json(status, &serde_json::json!({ "message": why.into() })))
+}
+
+/// Builds the response to a request that is well-formed, but has a wrong value.
+pub(super) fn unprocessable(why: impl Into<String>) -> LfsErrorResponse {
+    error_response(StatusCode::UNPROCESSABLE_ENTITY, why)
 }
 
 /// Builds a 401 response with a Basic challenge.
@@ -150,9 +147,8 @@ pub(super) async fn read_json_body<T: DeserializeOwned>(
 ) -> Result<T, LfsErrorResponse> {
     let (head, body) = request.into_parts();
     let kind = media_type(&head.headers);
-    let is_json = [MEDIA_TYPE, "application/json"]
-        .iter()
-        .any(|k| kind.eq_ignore_ascii_case(k));
+    let is_json =
+        kind.eq_ignore_ascii_case(MEDIA_TYPE) || kind.eq_ignore_ascii_case("application/json");
     if !is_json || head.headers.contains_key(header::CONTENT_ENCODING) {
         let why = format!("the body must be {MEDIA_TYPE} without a Content-Encoding");
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));

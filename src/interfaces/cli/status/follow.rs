@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::interfaces::cli::output::{print_line, sanitize, short_id};
+use crate::interfaces::cli::output::{CLEAR_LINE, print_line, sanitize, short_id};
 use crate::interfaces::cli::traffic::describe_backlogs;
 use crate::services::health::commands::{StatusCommand, TrafficCommand};
 use crate::services::health::reports::{NodeStatus, TrafficReport, TransferStatus};
@@ -43,10 +43,9 @@ impl AwaitedMembers {
             };
             if is_unfinished {
                 self.0.insert(peer.node.clone(), 0);
-                parts.extend(
-                    (!is_listed)
-                        .then(|| format!("waiting for {}, which is not connected", peer.name)),
-                );
+                if !is_listed {
+                    parts.push(format!("waiting for {}, which is not connected", peer.name));
+                }
             } else if let Some(polls) = self.0.get_mut(&peer.node) {
                 *polls += 1;
             }
@@ -92,7 +91,7 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
         if is_terminal {
             let mut terminal = io::stdout().lock();
             let end = if is_end { "\n" } else { "" };
-            let _closed = write!(terminal, "\r\x1b[2K{}{end}", sanitize(&text));
+            let _closed = write!(terminal, "{CLEAR_LINE}{}{end}", sanitize(&text));
             let _closed = terminal.flush();
         } else if idle_polls == 0 || is_end {
             print_line(&text)?;
@@ -116,10 +115,7 @@ fn summary(received: u64, status: &NodeStatus) -> String {
     };
     match away.is_empty() {
         true => text,
-        false => format!(
-            "{text}; unreachable, so not up to date: {}",
-            away.join(", ")
-        ),
+        false => text + "; unreachable, so not up to date: " + &away.join(", "),
     }
 }
 
@@ -130,18 +126,13 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
     let part = |of: u64| done.saturating_mul(of).checked_div(all).unwrap_or(0);
     let full = part(BAR_WIDTH).min(BAR_WIDTH);
     let bar = |c: &str, n: u64| c.repeat(usize::try_from(n).unwrap_or(0));
-    let mut text = format!(
-        "[{}{}] {:>3}%  {} of {}",
-        bar("#", full),
-        bar(".", BAR_WIDTH - full),
-        part(100),
-        format_bytes(done),
-        format_bytes(all)
-    );
-    // Nobody knows how much more a program will read.
-    if t.bytes_left == 0 {
-        text = format!("{} came", format_bytes(done));
-    }
+    let bar = bar("#", full) + &bar(".", BAR_WIDTH - full);
+    let (came, total) = (format_bytes(done), format_bytes(all));
+    let mut text = match t.bytes_left {
+        // Nobody knows how much more a program will read.
+        0 => format!("{came} came"),
+        _ => format!("[{bar}] {:>3}%  {came} of {total}", part(100)),
+    };
     text += &format!(", {}", format_count(t.files, "file", "files"));
     if t.waiting > 0 {
         text += &format!(" and {} that wait", t.waiting);
@@ -150,10 +141,8 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
         let peer = status.peers.iter().find(|p| p.node == node);
         peer.map_or_else(|| short_id(node), |p| p.name.clone())
     };
-    let from: Vec<String> = t
-        .from
-        .iter()
-        .filter(|f| f.rate > 0)
+    let senders = t.from.iter().filter(|f| f.rate > 0);
+    let from: Vec<String> = senders
         .map(|f| format!("{} {}/s", name(&f.node), format_bytes(f.rate)))
         .collect();
     if !from.is_empty() {
