@@ -28,8 +28,8 @@ pub const LFS_HEADS: u8 = 1;
 pub const COPY_STATES: u8 = 1;
 /// The catalog of objects. Stored in the magic number.
 pub const OBJECTS: u8 = 1;
-/// Pinned and unpinned paths. Stored in the magic number.
-pub const PINS: u8 = 1;
+/// Pinned and unpinned paths. Stored as the first byte of the file, except in version 1.
+pub const PINS: u8 = 2;
 /// Promises made to nodes dropping a copy. Stored as the first byte of the file.
 pub const PROMISES: u8 = 2;
 /// Saved head announcements. Stored as the first byte of the file, except in version 1.

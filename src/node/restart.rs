@@ -14,6 +14,7 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,9 @@ use crate::base::sys;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::restart::TAKES_OVER;
 use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
+use crate::services::copies::keep::rules::PinRules;
 use crate::services::copies::promises::book::PromiseBook;
+use crate::volume::Volume;
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
@@ -123,9 +126,9 @@ impl InheritedState {
     }
 }
 
-/// Checks that `program` supports the current handover format, and can read the promises in `state`.
-/// Returns its promises format.
-fn check_compatible(program: &Path, state: &Path) -> CommandResult<u64> {
+/// Checks that `program` supports the current handover format, and can read the promises in `state`
+/// and the pins of `volumes`. Returns its promises format.
+fn check_compatible(program: &Path, state: &Path, volumes: &[Arc<Volume>]) -> CommandResult<u64> {
     let name = program.display();
     let cannot = |why: String| {
         CommandError::failed(format!("{name} cannot take over: {why}")).hint(
@@ -141,6 +144,15 @@ fn check_compatible(program: &Path, state: &Path) -> CommandResult<u64> {
         .map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
     if said["disk"]["handed"] != HANDOVER {
         return Err(cannot("its handover format is incompatible".to_owned()));
+    }
+    let pins_format = said["disk"]["pins"].as_u64().unwrap_or(0);
+    let mut pins = volumes.iter().map(|it| PinRules::path_in(it.dir()));
+    if let Some(path) = pins.find(|it| !PinRules::is_readable_by(pins_format, it)) {
+        let path = path.display();
+        return Err(cannot(format!("it is too old to read {path}")).hint(format!(
+            "stop this node, remove {path}, start the older version and repeat each `cellfs pin` \
+             and `cellfs drop`; programs lose their open files: cellfs umount --all"
+        )));
     }
     let promises_format = said["disk"]["promises"].as_u64().unwrap_or(0);
     check_promises(program, state, promises_format).map(|()| promises_format)
@@ -164,7 +176,7 @@ fn check_promises(program: &Path, state: &Path, promises_format: u64) -> Command
 impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
-        let promises_format = check_compatible(&program, &self.options.state)?;
+        let promises_format = check_compatible(&program, &self.options.state, &self.volumes.all())?;
         if self.members.is_leaving() || self.stop.is_cancelled() {
             return Err(CommandError::failed("the node is shutting down"));
         }

@@ -84,12 +84,8 @@ impl InventoryItem {
         let view = volume.view();
         let path = self.file.and_then(|(id, _)| {
             let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
-            VolumePath::new(
-                current
-                    .as_deref()
-                    .or_else(|| self.deleted.as_ref().map(|it| &it.path))?,
-            )
-            .ok()
+            let last = self.deleted.as_ref().map(|it| &it.path[..]);
+            VolumePath::new(current.as_deref().or(last)?).ok()
         });
         let name = match (path, self.kind) {
             (Some(path), _) => path.to_string(),
@@ -116,22 +112,13 @@ pub(crate) fn visit_objects(
     volume: &Arc<Volume>,
     visit: &mut dyn FnMut(InventoryItem),
 ) -> VolumeResult<()> {
-    let mut after = None;
-    loop {
-        let batch = service.objects.catalog.batch_after(volume.name(), after);
-        let Some(last) = batch.last() else {
-            return Ok(());
-        };
-        after = Some(last.sha256);
-        for entry in batch {
-            let head = service.objects.object_head(volume, entry.sha256)?;
-            visit(InventoryItem {
-                len: Some(entry.len),
-                object: Some(entry),
-                ..InventoryItem::new(volume, ContentKind::Object, Sha256(entry.sha256), head)
-            });
-        }
-    }
+    service.objects.visit_objects(volume, |entry, head| {
+        visit(InventoryItem {
+            len: Some(entry.len),
+            object: Some(entry),
+            ..InventoryItem::new(volume, ContentKind::Object, Sha256(entry.sha256), head)
+        });
+    })
 }
 
 /// Lists the content without a path in the folder that this node retains, and whose rules say
@@ -152,12 +139,8 @@ pub(crate) fn list_pathless_writes(
     for sha256 in service.with_version_index(volume, |index| index.current_ref_contents(volume))? {
         let head = service.objects.object_head(volume, sha256.0)?;
         if !head.is_some_and(|head| files.contains(&head)) {
-            add(InventoryItem::new(
-                volume,
-                ContentKind::LfsFile,
-                sha256,
-                head,
-            ));
+            let item = InventoryItem::new(volume, ContentKind::LfsFile, sha256, head);
+            add(item);
         }
     }
     Ok(items)

@@ -7,14 +7,14 @@
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
 
-pub(crate) mod answer;
+mod answer;
 pub mod commands;
 pub(crate) mod confirm;
 pub mod counting;
-pub(crate) mod objects;
+mod objects;
 pub mod reports;
-pub(crate) mod sync;
-pub(crate) mod versions;
+mod sync;
+mod versions;
 pub(crate) mod wire;
 
 use std::sync::Arc;
@@ -81,9 +81,6 @@ fn name_lacking(
             name: member.name.clone(),
         })
     };
-    members
-        .iter()
-        .filter_map(describe)
-        .take(NAMED_MAX)
-        .collect()
+    let lacking = members.iter().filter_map(describe);
+    lacking.take(NAMED_MAX).collect()
 }

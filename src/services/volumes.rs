@@ -31,6 +31,7 @@ use crate::services::members::state_keys::SETTINGS_KEY;
 use crate::services::roles::RoleService;
 use crate::services::settings::SettingsService;
 use crate::volume::attribute_scan::AttributeScanner;
+use crate::volume::error::VolumeError;
 use crate::volume::{Volume, VolumeResult};
 
 /// The longest wait for an arrival, after which the caller checks again.
@@ -260,5 +261,11 @@ impl VolumeService {
         let names = self.roles.host_names(volume).unwrap_or_default().join(", ");
         Err(CommandError::refused(format!("volume {volume} is private to these nodes: {names}"))
             .hint(format!("use one of them, or repeat without --private: cellfs volume create {volume} --nodes LIST")))
+    }
+}
+
+impl From<VolumeError> for CommandError {
+    fn from(error: VolumeError) -> Self {
+        Self::failed(error)
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
 
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -25,12 +26,13 @@ use crate::network::transfer::TransferService;
 use crate::services::approval::ApprovalService;
 use crate::services::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
 use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::{PlacementService, PlacementState};
+use crate::services::copies::placement::PlacementService;
+use crate::services::copies::placement::eviction::EvictionService;
 use crate::services::copies::promises::PromiseService;
 use crate::services::copies::promises::book::PromiseBook;
 use crate::services::copies::scan_queue::ScanQueue;
 use crate::services::copies::scrub::ScrubService;
-use crate::services::copies::{keep, placement, promises, scrub};
+use crate::services::copies::{placement, promises, scrub};
 use crate::services::events::EventService;
 use crate::services::files::{Files, FilesStore};
 use crate::services::handover::HandoverService;
@@ -174,10 +176,12 @@ impl Services {
             let promises = service!(PromiseService [
                 options, members, roles, volumes, keep, promise_book
             ] waiting: Default::default());
+            let eviction = service!(EvictionService [
+                options, volumes, keep, promises, passes
+            ] surplus: Default::default());
             let placement = service!(PlacementService [
-                options, members, settings, roles, volumes, events, objects, inventory, keep,
-                promises, transfers, scans, passes
-            ] state: PlacementState::new());
+                options, members, settings, roles, volumes, events, keep, promises, passes
+            ] eviction, started: Instant::now(), state: Default::default());
             let scrub = service!(ScrubService [
                 stop, volumes, objects, keep, passes
             ] packs: Default::default());
@@ -308,7 +312,7 @@ impl Services {
         let transfers = jobs.spawn("transfers", move || {
             service.clone().run(to.clone(), stop.clone())
         });
-        jobs.spawn_for("large-file-scans", &self.keep, keep::run);
+        jobs.spawn_for("large-file-scans", &self.keep, KeepService::run_scans);
         jobs.spawn_for("promises", &self.promises, promises::run);
         jobs.spawn_for("settings", &self.settings, settings::run);
         scrub::start(&self.scrub, jobs);

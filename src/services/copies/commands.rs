@@ -108,10 +108,7 @@ impl PlacementService {
             this.whereabouts(path).await
         });
         table.add(self, |this, command| async move { this.pin(command).await });
-        table.add(
-            self,
-            |this, command| async move { this.tags(command).await },
-        );
+        table.add(self, |this, tags| async move { this.tags(tags).await });
         table.add(self, |this, LayoutCommand { change, plan }| async move {
             this.change_layout(change, plan).await
         });

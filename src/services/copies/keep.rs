@@ -1,38 +1,37 @@
-//! Keeps the large files that this node wants, and fetches missing content on demand.
+//! Fetches the content that this node is to keep, and missing content on demand.
 //!
-//! After a view changes, a background scan finds the new large files and fetches the missing
-//! content of wanted files. [`rules`] defines the wanted files, [`state`] caches the decisions, and
-//! the placement's eviction removes unwanted content.
-//!
-//! Invariant: a scan starts after every scan request, although requests are coalesced. Tasks: a
-//! single task, running scans on blocking threads.
+//! [`rules`] defines the files that the node wants by itself, [`state`] caches the decisions, and a
+//! [`scan`] fetches those files after a view has changed. [`objects`] does the same for objects.
+//! [`downloads`] fetches the copies that the placement asks for, out of the content that [`lookup`]
+//! and [`old_versions`] list. The placement's eviction removes unwanted content.
 
 pub(crate) mod contents;
-pub(crate) mod old_versions;
-pub(crate) mod outgrown;
+pub(super) mod downloads;
+mod lookup;
+mod objects;
+mod old_versions;
+mod outgrown;
 pub(crate) mod rules;
-pub(crate) mod state;
+mod scan;
+mod state;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use self::old_versions::OldVersions;
+use self::contents::OldVersions;
+use self::rules::{KeepBasis, PinRules};
 use self::state::KeepState;
 use super::pass_trigger::PassTrigger;
 use super::promises::book::PromiseBook;
 use super::scan_queue::ScanQueue;
-use crate::base::config::NodeOptions;
+use crate::base::config::{KeepPolicy, NodeOptions};
 use crate::base::id::{Oid, VolumeName};
-use crate::base::jobs;
 use crate::base::sync::lock;
-use crate::control::failure::CommandError;
 use crate::network::transfer::{TransferService, TransferStorage};
-use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryService;
 use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
@@ -41,11 +40,8 @@ use crate::services::volumes::VolumeService;
 use crate::storage::chunk::store::ChunkStore;
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::error::ContentUnavailable;
-use crate::volume::large::{ContentFetcher, LargeFileChanges};
+use crate::volume::large::ContentFetcher;
 use crate::volume::{Volume, VolumeResult};
-
-/// Delay before retrying a failed scan.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Fetches the large files that this node's own rules want.
 pub(crate) struct KeepService {
@@ -70,16 +66,14 @@ pub(crate) struct VolumeTransferStorage {
 
 impl TransferStorage for VolumeTransferStorage {
     fn chunks(&self, volume: &VolumeName) -> Option<Arc<ChunkStore>> {
-        let v = self.volumes.get(volume)?;
-        let opened = v.chunks();
+        let opened = self.volumes.get(volume)?.chunks();
         opened
             .map_err(|e| tracing::warn!(%volume, error = %e, "cannot open the chunk store"))
             .ok()
     }
 
     fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>> {
-        let v = self.volumes.get(volume)?;
-        let repo: Arc<dyn ObjectStore> = v.repo().clone();
+        let repo: Arc<dyn ObjectStore> = self.volumes.get(volume)?.repo().clone();
         Some(repo)
     }
 
@@ -128,38 +122,9 @@ impl ContentFetcher for PeerContentFetcher {
         {
             keep.scans.request(&self.volume);
         }
-        let came = self
-            .transfers
-            .download_range(&self.volume, head, range, silence_max);
-        came.map_err(|e| ContentUnavailable(e.0))
-    }
-}
-
-/// The job that runs the requested scans.
-pub(crate) async fn run(service: Arc<KeepService>) {
-    // A run that panicked has taken a request without serving it.
-    service
-        .volumes
-        .all()
-        .iter()
-        .for_each(|it| service.scans.request(it.name()));
-    loop {
-        while let Some(name) = service.scans.next() {
-            let Some(volume) = service.volumes.get(&name) else {
-                continue;
-            };
-            let scan =
-                service.blocking(move |this| this.scan_now(&volume).map_err(CommandError::failed));
-            let failure = format!("volume {name}: cannot scan the large files; retrying");
-            if jobs::try_round(&failure, scan).await.is_none() {
-                let scans = service.scans.clone();
-                tokio::spawn(async move {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    scans.request(&name);
-                });
-            }
-        }
-        service.scans.requested.notified().await;
+        self.transfers
+            .download_range(&self.volume, head, range, silence_max)
+            .map_err(|e| ContentUnavailable(e.0))
     }
 }
 
@@ -168,88 +133,53 @@ pub(crate) async fn run(service: Arc<KeepService>) {
 pub(crate) struct KeepTables {
     volumes: Mutex<BTreeMap<VolumeName, Arc<Mutex<KeepState>>>>,
     old_versions: Mutex<BTreeMap<VolumeName, Arc<OldVersions>>>,
+    /// The bytes per second of the last seconds, while the placement's downloads make progress.
+    pub(super) download_rate: Mutex<Option<u64>>,
     /// Wakes the eviction when a file is no longer wanted.
     pub(super) eviction_needed: Notify,
 }
 
 impl KeepService {
-    /// Scans a volume immediately. Blocking.
-    pub(crate) fn scan_now(&self, v: &Arc<Volume>) -> VolumeResult<()> {
-        self.scan_locked(v, &lock(&self.scans.scan_lock))
+    /// Returns a volume's retention state. The first call reads from disk.
+    pub(crate) fn keep_state(&self, v: &Volume) -> VolumeResult<Arc<Mutex<KeepState>>> {
+        let mut all = lock(&self.state.volumes);
+        if let Some(state) = all.get(v.name()) {
+            return Ok(state.clone());
+        }
+        let rules = PinRules::open(&PinRules::path_in(v.dir()))?;
+        let state = Arc::new(Mutex::new(KeepState::new(rules, self.keep_basis(v.name()))));
+        all.insert(v.name().clone(), state.clone());
+        Ok(state)
     }
 
-    /// Like [`Self::scan_now`]. With `needs_items`, describes the files even if none has a number.
-    pub(crate) fn scan_with_items(&self, v: &Arc<Volume>, needs_items: bool) -> VolumeResult<()> {
-        let guard = self.scans.exclude_scans();
-        if self.update_keep_basis(v, needs_items)? {
-            v.reset_large_file_changes();
+    pub(crate) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {
+        let is_draining = self.roles.is_going();
+        KeepBasis {
+            keep: match self.options.keep {
+                _ if is_draining => KeepPolicy::None,
+                KeepPolicy::None => KeepPolicy::None,
+                _ if !self.roles.hosts_volume(self.members.id(), volume) => KeepPolicy::Pinned,
+                // A read-only member gets no share, and would otherwise keep nothing.
+                KeepPolicy::Share if self.members.is_read_only => KeepPolicy::All,
+                keep => keep,
+            },
+            number: self.roles.cell_copies(),
+            is_draining,
         }
-        self.scan_locked(v, &guard)
     }
 
-    /// Scans a volume under the scan lock, so a second caller finds the downloads already started.
-    fn scan_locked(&self, v: &Arc<Volume>, _guard: &MutexGuard<'_, ()>) -> VolumeResult<()> {
-        let mut found = v.take_large_file_changes()?;
-        if self.update_keep_basis(v, found.mentions_copies)? {
-            v.reset_large_file_changes();
-            found = v.take_large_file_changes()?;
+    /// Marks a file as retained if all its chunks are here. Blocking.
+    pub(crate) fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
+        // No eviction may remove a shared chunk between the check and the mark.
+        let _eviction_guard = volume.block_eviction();
+        let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
+        if is_complete {
+            // The mark lets peers rely on the copy, so the chunks must be durable first.
+            volume.chunks()?.flush()?;
+            volume.mark_retained_unless_cached(&[head])?;
+            self.passes.request_pass();
         }
-        // The changes are consumed, so after an error or a panic the next scan must visit every file.
-        let done = catch_unwind(AssertUnwindSafe(|| self.apply_keep_plan(v, &found)));
-        if !matches!(done, Ok(Ok(()))) {
-            v.reset_large_file_changes();
-        }
-        done.unwrap_or_else(|panic| resume_unwind(panic))
-    }
-
-    fn apply_keep_plan(&self, v: &Arc<Volume>, m: &LargeFileChanges) -> VolumeResult<()> {
-        let w = self.plan_keeping(v, m)?;
-        // git-lfs requests files by the SHA-256 in the pointer.
-        let heads = m.added.iter().map(|m| m.head);
-        let noted = self
-            .volumes
-            .large_file_index(v)
-            .and_then(|s| s.insert_heads(heads));
-        if let Err(e) = noted {
-            tracing::warn!(volume = %v.name(), error = %e, "cannot index large files for git-lfs");
-        }
-        let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
-        v.unmark_cached(&back)?;
-        let found: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
-        let (mut incomplete, mut whole) = (Vec::new(), Vec::new());
-        for (head, over) in w.wanted {
-            let lacks = match found.get(&head) {
-                Some(lacks) => *lacks,
-                None => !v.missing_chunks(&head, 1)?.is_empty(),
-            };
-            match lacks {
-                true => incomplete.push((head, over)),
-                false => whole.push(head),
-            }
-        }
-        let outgrown: HashMap<Oid, Oid> = (m.added.iter())
-            .filter_map(|it| Some((it.head, it.outgrows?)))
-            .collect();
-        for (head, blob) in incomplete
-            .iter()
-            .filter_map(|it| outgrown.get_key_value(&it.0))
-        {
-            if let Err(error) = outgrown::store_shared_chunks(v, head, blob) {
-                tracing::debug!(%head, %error, "cannot use the file's small version");
-            }
-        }
-        let found = m.added.iter().filter(|m| !m.is_incomplete);
-        whole.extend(found.map(|m| m.head));
-        v.mark_retained_unless_cached(&whole)?;
-        if !incomplete.is_empty() {
-            self.transfers.keep(v.name(), incomplete);
-        }
-        if !w.unwanted.is_empty() {
-            self.transfers.unkeep(v.name(), w.unwanted.clone());
-            self.mark_incomplete_as_cached(v, &w.unwanted)?;
-            self.state.eviction_needed.notify_one();
-        }
-        Ok(())
+        Ok(is_complete)
     }
 
     /// Marks the given unwanted files as cached if the local copy was never complete.
@@ -258,6 +188,7 @@ impl KeepService {
         v: &Arc<Volume>,
         heads: &[Oid],
     ) -> VolumeResult<()> {
+        // No promise may be made between the check and the mark.
         let copies = self.promise_book.lock_promises();
         let mut cached_files = Vec::new();
         for head in heads {

@@ -24,6 +24,8 @@ pub(crate) struct PassTrigger {
     is_active: AtomicBool,
     pub(super) is_pass_due: AtomicBool,
     pub(super) is_pass_running: AtomicBool,
+    /// Whether people have written to any volume in the last seconds.
+    pub(super) is_busy: AtomicBool,
     /// Wakes the job for passes and downloads.
     pub(super) wake: Notify,
     pub(super) claims_changed: Notify,
@@ -32,6 +34,10 @@ pub(crate) struct PassTrigger {
 impl PassTrigger {
     pub(crate) fn is_active(&self) -> bool {
         self.is_active.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
     }
 
     pub(crate) fn activate(&self) {
@@ -50,11 +56,8 @@ impl PassTrigger {
     /// Waits briefly until the published claims cover the changes so far.
     pub(crate) async fn await_pass(&self) {
         let deadline = Instant::now() + PASS_WAIT;
-        let is_pending = || {
-            [&self.is_pass_due, &self.is_pass_running]
-                .iter()
-                .any(|it| it.load(Ordering::SeqCst))
-        };
+        let flags = [&self.is_pass_due, &self.is_pass_running];
+        let is_pending = || flags.iter().any(|it| it.load(Ordering::SeqCst));
         while self.is_active() && is_pending() && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -62,16 +65,12 @@ impl PassTrigger {
 
     /// Reacts to a change in the cell.
     pub(crate) fn observe(&self, event: &PeerEvent) {
-        match event {
-            PeerEvent::Announce { .. } => return,
-            PeerEvent::State { key, .. }
-                if ![FACTS_KEY, CLAIMS_KEY, ROOM_KEY].contains(&key.as_str()) =>
-            {
-                return;
-            }
-            _ => {}
-        }
-        if self.is_active() {
+        let matters = match event {
+            PeerEvent::Announce { .. } => false,
+            PeerEvent::State { key, .. } => [FACTS_KEY, CLAIMS_KEY, ROOM_KEY].contains(&&**key),
+            _ => true,
+        };
+        if matters && self.is_active() {
             self.claims_changed.notify_one();
             self.wake.notify_one();
         }

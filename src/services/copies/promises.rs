@@ -17,6 +17,7 @@ pub mod machine;
 pub(crate) mod wire;
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,14 +26,15 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use self::book::{CopyKey, PromiseBook};
-use self::machine::{CopyInput, CopyOutput, DropRefusal};
+use self::machine::{CopyInput, CopyOutput, DropRefusal, PeerAttempt};
 use self::wire::{CopyAnswer, CopyRequest, CopyRequestKind, CopyStatus};
 use super::keep::KeepService;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, Oid};
+use crate::base::readable::format_count;
 use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::network::peers::limit_silence;
 use crate::network::request::RequestTable;
 use crate::services::blocking::Blocking;
@@ -40,6 +42,7 @@ use crate::services::members::MemberService;
 use crate::services::roles::RoleService;
 use crate::services::volumes::VolumeService;
 use crate::storage::chunk::manifest::{ManifestCursor, ManifestNodeKind};
+use crate::storage::chunk::store::ChunkError;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::{Volume, VolumeResult};
 
@@ -62,7 +65,7 @@ pub(crate) struct PromiseService {
 pub(crate) struct DropCopyError(pub(crate) String);
 
 /// The promises that a drop needs, and the members to ask for them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DropTerms {
     pub(crate) promises: u32,
     pub(crate) peers: Vec<NodeId>,
@@ -70,13 +73,15 @@ pub(crate) struct DropTerms {
     pub(crate) counts_for_number: bool,
 }
 
+type DropOutcome = Result<(), DropRefusal>;
+
 /// Tasks waiting for an output of the state machine.
 #[derive(Debug, Default)]
 pub(crate) struct PromiseWaiters {
     /// Peer requests for a promise or for the status of an attempt.
-    peers: HashMap<(NodeId, CopyKey, u64), oneshot::Sender<bool>>,
-    /// Local attempts to drop a copy.
-    own: HashMap<u64, oneshot::Sender<Result<(), DropRefusal>>>,
+    peers: HashMap<PeerAttempt<CopyKey>, oneshot::Sender<bool>>,
+    /// The callers of each local attempt. An entry exists from before the attempt until after it.
+    own: HashMap<CopyKey, Vec<oneshot::Sender<DropOutcome>>>,
 }
 
 /// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
@@ -86,19 +91,14 @@ pub(crate) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     chunks.flush()?;
     let mut cursor = ManifestCursor::new(&list, 0);
     let repo = v.repo();
-    let mut get = |id: &Oid, kind| {
-        repo.get(
-            id,
-            match kind {
-                ManifestNodeKind::Blob => ObjectKind::Blob,
-                ManifestNodeKind::Tree => ObjectKind::Tree,
-            },
-        )
+    let mut get = |id: &Oid, kind| match kind {
+        ManifestNodeKind::Blob => repo.get(id, ObjectKind::Blob),
+        ManifestNodeKind::Tree => repo.get(id, ObjectKind::Tree),
     };
     while let Some(p) = cursor.next(&mut get)? {
         match chunks.read(&p.chunk.id) {
             Ok(Some(bytes)) if bytes.len() == p.chunk.len as usize => {}
-            Ok(_) | Err(crate::storage::chunk::store::ChunkError::Damaged(_)) => return Ok(false),
+            Ok(_) | Err(ChunkError::Damaged(_)) => return Ok(false),
             Err(e) => return Err(e.into()),
         }
     }
@@ -133,88 +133,51 @@ impl PromiseService {
     async fn handle_copy_input(self: &Arc<Self>, input: CopyInput<CopyKey>) {
         let work = self.blocking(move |this| Ok(this.promise_book.handle(input)));
         match work.await {
-            Ok(out) => self.execute_copy_outputs(out),
+            Ok(outputs) => outputs.into_iter().for_each(|it| self.execute(it)),
             Err(e) => tracing::debug!(error = %e, "promise event dropped during shutdown"),
         }
     }
 
-    fn execute_copy_outputs(self: &Arc<Self>, out: Vec<CopyOutput<CopyKey>>) {
-        for o in out {
-            self.execute_copy_output(o);
-        }
-    }
-
-    fn execute_copy_output(self: &Arc<Self>, output: CopyOutput<CopyKey>) {
-        let me = self.clone();
+    fn execute(self: &Arc<Self>, output: CopyOutput<CopyKey>) {
+        let this = self.clone();
         match output {
             // `handle_locked` has already saved the promises.
             CopyOutput::Persist => {}
-            CopyOutput::Ask {
-                peer,
-                file,
-                attempt,
-            } => drop(tokio::spawn(me.ask_for_promise(peer, file, attempt))),
-            CopyOutput::Check {
-                peer,
-                file,
-                attempt,
-            } => drop(tokio::spawn(me.check_for_promise(peer, file, attempt))),
-            CopyOutput::Answer {
-                peer,
-                file,
-                attempt,
-                promised: yes,
-            }
-            | CopyOutput::ReportAttempt {
-                peer,
-                file,
-                attempt,
-                on: yes,
-            } => {
-                let waiter = lock(&self.waiting).peers.remove(&(peer, file, attempt));
-                if let Some(waiter) = waiter {
-                    // The requesting task may have timed out.
-                    let _ = waiter.send(yes);
-                }
+            CopyOutput::Ask(of) => drop(tokio::spawn(this.ask_for_promise(of))),
+            CopyOutput::Check(of) => drop(tokio::spawn(this.check_for_promise(of))),
+            CopyOutput::Release(of) => drop(tokio::spawn(this.release_promise(of))),
+            CopyOutput::Inquire(of) => drop(tokio::spawn(this.inquire_about_attempt(of))),
+            CopyOutput::Answer(of, yes) | CopyOutput::ReportAttempt(of, yes) => {
+                let waiter = lock(&self.waiting).peers.remove(&of);
+                // The requesting task may have timed out.
+                let _ = waiter.map(|it| it.send(yes));
             }
             CopyOutput::Proceed { file, attempt } => {
-                drop(tokio::spawn(me.complete_drop(file, attempt)));
+                drop(tokio::spawn(this.complete_drop(file, attempt)));
             }
-            CopyOutput::Release {
-                peer,
-                file,
-                attempt,
-            } => drop(tokio::spawn(me.release_promise(peer, file, attempt))),
-            CopyOutput::Inquire {
-                peer,
-                file,
-                attempt,
-            } => drop(tokio::spawn(me.inquire_about_attempt(peer, file, attempt))),
-            CopyOutput::Kept { attempt, why, .. } => {
-                let waiter = lock(&self.waiting).own.remove(&attempt);
-                if let Some(waiter) = waiter {
-                    let _ = waiter.send(Err(why));
-                }
-            }
+            CopyOutput::Kept { file, why, .. } => self.report_drop(&file, Some(Err(why))),
         }
     }
 
-    async fn ask_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let request = CopyRequest::new(&file, attempt, CopyRequestKind::Promise);
-        let promised = self.members.call(peer, &request).await.unwrap_or(false);
-        let input = CopyInput::Answered {
-            peer,
-            file,
-            attempt,
-            promised,
-        };
-        self.handle_copy_input(input).await;
+    /// Gives all callers of an attempt its outcome. `None` tells them that the node shuts down.
+    fn report_drop(&self, file: &CopyKey, outcome: Option<DropOutcome>) {
+        let waiters = lock(&self.waiting).own.remove(file);
+        for waiter in waiters.into_iter().flatten() {
+            let _ = outcome.map(|it| waiter.send(it));
+        }
     }
 
-    async fn check_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let work = self.blocking(move |this| Ok(this.verify_for_promise(peer, file, attempt)));
-        if let Ok(outputs) = work.await {
-            self.execute_copy_outputs(outputs);
+    async fn ask_for_promise(self: Arc<Self>, of: PeerAttempt<CopyKey>) {
+        let request = CopyRequest::new(&of.file, of.attempt, CopyRequestKind::Promise);
+        let promised = self.members.call(of.peer, &request).await.unwrap_or(false);
+        self.handle_copy_input(CopyInput::Answered(of, promised))
+            .await;
+    }
+
+    async fn check_for_promise(self: Arc<Self>, of: PeerAttempt<CopyKey>) {
+        let work = self.blocking(move |this| Ok(this.verify_for_promise(of)));
+        for output in work.await.unwrap_or_default() {
+            self.execute(output);
         }
     }
 
@@ -226,60 +189,44 @@ impl PromiseService {
             }
             Ok(())
         });
-        let done = work.await;
-        let waiter = lock(&self.waiting).own.remove(&attempt);
+        let outcome = work.await.ok().map(Ok);
         // Release the peers' promises only after the local copy is marked as cached.
+        let key = file.clone();
         self.handle_copy_input(CopyInput::Done { file, attempt })
             .await;
-        if let (Some(waiter), Ok(())) = (waiter, done) {
-            let _ = waiter.send(Ok(()));
+        self.report_drop(&key, outcome);
+    }
+
+    async fn release_promise(self: Arc<Self>, of: PeerAttempt<CopyKey>) {
+        let request = CopyRequest::<bool>::new(&of.file, of.attempt, CopyRequestKind::Release);
+        if self.ask_briefly(of.peer, request).await.is_none() {
+            tracing::debug!(peer = %of.peer.short(), "release not delivered; the peer will inquire later");
         }
     }
 
-    async fn release_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let reply = self.ask_briefly::<bool>(
-            peer,
-            CopyRequest::new(&file, attempt, CopyRequestKind::Release),
-        );
-        if reply.await.is_none() {
-            tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
-        }
-    }
-
-    async fn inquire_about_attempt(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
-        let reply = self.ask_briefly::<bool>(
-            peer,
-            CopyRequest::new(&file, attempt, CopyRequestKind::Inquire),
-        );
-        if let Some(on) = reply.await {
-            let input = CopyInput::AttemptStatus {
-                peer,
-                file,
-                attempt,
-                on,
-            };
+    async fn inquire_about_attempt(self: Arc<Self>, of: PeerAttempt<CopyKey>) {
+        let request = CopyRequest::new(&of.file, of.attempt, CopyRequestKind::Inquire);
+        // Silence ends no promise: the peer may still act on it.
+        if let Some(is_active) = self.ask_briefly(of.peer, request).await {
+            let input = CopyInput::AttemptStatus(of, is_active);
             self.handle_copy_input(input).await;
         }
     }
 
     /// Verifies a file for a peer's promise request and passes the result to the state machine.
     /// Blocking.
-    fn verify_for_promise(
-        &self,
-        peer: NodeId,
-        file: CopyKey,
-        attempt: u64,
-    ) -> Vec<CopyOutput<CopyKey>> {
+    fn verify_for_promise(&self, of: PeerAttempt<CopyKey>) -> Vec<CopyOutput<CopyKey>> {
+        let (peer, file) = (of.peer, &of.file);
         let v = self.volumes.get(&file.0);
         let is_retained = |v: &Volume| !v.is_cached_only(&file.1);
         let mut sound = v.as_deref().is_some_and(is_retained) && !self.roles.is_going();
         // A draining node's disk may be thrown away next.
-        let is_verified = self.promise_book.is_verified(&file) && !self.roles.is_draining(peer);
+        let is_verified = self.promise_book.is_verified(file) && !self.roles.is_draining(peer);
         if let Some(v) = v.as_deref().filter(|_| sound && !is_verified) {
             let checked = verify_copy(v, &file.1);
             sound = *checked.as_ref().unwrap_or(&false);
             match checked {
-                Ok(true) => self.promise_book.mark_verified(&file),
+                Ok(true) => self.promise_book.mark_verified(file),
                 Ok(false) => {}
                 Err(e) => {
                     tracing::info!(volume = %file.0, head = %file.1, error = %e, "promise refused: cannot verify the file");
@@ -297,12 +244,7 @@ impl PromiseService {
         // The mark comes first: a handover that begins after the last check then finds the copy.
         let sound =
             sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v)) && !self.roles.is_going();
-        let input = CopyInput::Checked {
-            peer,
-            file,
-            attempt,
-            sound,
-        };
+        let input = CopyInput::Checked(of, sound);
         self.promise_book.handle_locked(&mut machine, input)
     }
 
@@ -317,73 +259,87 @@ impl PromiseService {
 
     /// Asks members to retain a file, and marks the local copy as cached once enough members have
     /// promised. Never settles for fewer promises than `--copies` and the file's current number of
-    /// copies ask for. Without `terms`, all connected members are asked.
+    /// copies ask for. Without `terms`, all connected members are asked, unless a drop of the file
+    /// is running: then the result is that drop's outcome.
     pub(crate) async fn drop_copy(
         self: &Arc<Self>,
         v: &Arc<Volume>,
         head: Oid,
         terms: Option<DropTerms>,
     ) -> Result<(), DropCopyError> {
-        let stays = |why: &str| DropCopyError(why.to_owned());
-        let peers = self
-            .members
-            .peers()
-            .ok_or_else(|| stays("the node is starting"))?;
-        let DropTerms {
-            promises,
-            peers,
-            counts_for_number,
-        } = terms.unwrap_or_else(|| DropTerms {
+        if self.members.peers().is_none() {
+            return Err(DropCopyError("the node is starting".to_owned()));
+        }
+        // A caller with terms relies on the promises of its own peers, so no other drop will do.
+        let may_join = terms.is_none();
+        let mut terms = terms.unwrap_or_else(|| DropTerms {
             promises: self.options.copies,
-            peers: peers.connected().into_iter().map(|(n, _)| n).collect(),
+            peers: self.members.connected(),
             counts_for_number: true,
         });
+        // The number may have risen since the caller decided on the drop.
         let volume = v.clone();
-        let item = self.blocking(move |n| {
-            let item = n
-                .keep
-                .scan_now(&volume)
-                .and_then(|()| n.keep.item_by_head(&volume, &head));
-            item.map_err(CommandError::failed)
+        let item = self.blocking(move |this| {
+            this.keep.scan_now(&volume)?;
+            Ok(this.keep.item_by_head(&volume, &head)?)
         });
-        let item = item.await.map_err(|error| stays(&error.what))?;
-        let number = item.and_then(|it| it.copies).filter(|_| counts_for_number);
-        let wanted = promises.max(number.map_or(0, u32::from));
-        let mut random = [0; 8];
-        getrandom::fill(&mut random).map_err(|_| stays("cannot get random bytes"))?;
-        let attempt = u64::from_le_bytes(random);
-        let (tell, reply) = oneshot::channel();
-        lock(&self.waiting).own.insert(attempt, tell);
-        let until =
-            self.promise_book.now() + u64::try_from(timeouts::PROMISE.as_millis()).unwrap_or(0);
-        self.handle_copy_input(CopyInput::StartDrop {
-            file: (v.name().clone(), head),
-            attempt,
-            wanted,
-            peers,
-            until,
-        })
-        .await;
-        match reply.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(why)) => Err(self.explain_refusal(&why)),
-            Err(_) => Err(stays("the node is shutting down")),
+        let item = item.await.map_err(|error| DropCopyError(error.what))?;
+        if let Some(number) = item.and_then(|it| it.copies)
+            && terms.counts_for_number
+        {
+            terms.promises = terms.promises.max(number.into());
+        }
+        let file = (v.name().clone(), head);
+        match self.attempt_drop(file, terms, may_join).await {
+            // Another drop has ended during the scan, and peers refuse until its release arrives.
+            Err(_) if may_join && v.is_cached_only(&head) => Ok(()),
+            outcome => outcome,
         }
     }
 
-    fn explain_refusal(&self, why: &DropRefusal) -> DropCopyError {
+    /// Starts an attempt, or with `may_join` finds the running one, and waits for its outcome.
+    async fn attempt_drop(
+        self: &Arc<Self>,
+        file: CopyKey,
+        terms: DropTerms,
+        may_join: bool,
+    ) -> Result<(), DropCopyError> {
+        let stays = |why: &str| DropCopyError(why.to_owned());
+        let attempt = getrandom::u64().map_err(|_| stays("cannot get random bytes"))?;
+        let timeout_ms = u64::try_from(timeouts::PROMISE.as_millis()).unwrap_or(0);
+        let (tell, reply) = oneshot::channel();
+        match lock(&self.waiting).own.entry(file.clone()) {
+            Entry::Occupied(running) if may_join => running.into_mut().push(tell),
+            Entry::Occupied(_) => return Err(self.explain_refusal(DropRefusal::Busy)),
+            Entry::Vacant(entry) => {
+                entry.insert(vec![tell]);
+                let input = CopyInput::StartDrop {
+                    file,
+                    attempt,
+                    wanted: terms.promises,
+                    peers: terms.peers,
+                    until: self.promise_book.now() + timeout_ms,
+                };
+                // Other callers wait for the attempt even if this one is cancelled.
+                let this = self.clone();
+                tokio::spawn(async move { this.handle_copy_input(input).await });
+            }
+        }
+        let outcome = reply
+            .await
+            .map_err(|_| stays("the node is shutting down"))?;
+        outcome.map_err(|why| self.explain_refusal(why))
+    }
+
+    fn explain_refusal(&self, why: DropRefusal) -> DropCopyError {
         DropCopyError(match why {
             DropRefusal::Promised(node) => {
-                let name = self.members.name_of(*node);
+                let name = self.members.name_of(node);
                 format!("node {name} is dropping its copy and relies on this one")
             }
             DropRefusal::TooFewPromises(promised, wanted) => {
-                let nodes = if *promised == 1 {
-                    "node has"
-                } else {
-                    "nodes have"
-                };
-                format!("{promised} other {nodes} promised to keep a copy; {wanted} must")
+                let nodes = format_count(promised.into(), "other node has", "other nodes have");
+                format!("{nodes} promised to keep a copy; {wanted} must")
             }
             DropRefusal::Busy => "the file is already being dropped".to_owned(),
             DropRefusal::TooMany => {
@@ -426,10 +382,14 @@ impl PromiseService {
         request: CopyRequest<CopyAnswer>,
     ) -> CommandResult<CopyAnswer> {
         let (file, attempt) = ((request.volume, Oid::from(request.head)), request.attempt);
-        let key = (peer, file.clone(), attempt);
+        let of = PeerAttempt {
+            peer,
+            file,
+            attempt,
+        };
         let input = match request.kind {
             CopyRequestKind::Status => {
-                let status = self.blocking(move |this| Ok(this.local_copy_status(&file)));
+                let status = self.blocking(move |this| Ok(this.local_copy_status(&of.file)));
                 let mut status = status.await?.unwrap_or_default();
                 // A node of an earlier release leaves on the strength of this answer alone.
                 status.retained &=
@@ -437,30 +397,80 @@ impl PromiseService {
                 return Ok(CopyAnswer::Status(status));
             }
             CopyRequestKind::Release => {
-                let input = CopyInput::Released {
-                    peer,
-                    file,
-                    attempt,
-                };
-                self.handle_copy_input(input).await;
+                self.handle_copy_input(CopyInput::Released(of)).await;
                 return Ok(CopyAnswer::Flag(true));
             }
-            CopyRequestKind::Promise => CopyInput::Asked {
-                peer,
-                file,
-                attempt,
-            },
-            CopyRequestKind::Inquire => CopyInput::Inquired {
-                peer,
-                file,
-                attempt,
-            },
+            CopyRequestKind::Promise => CopyInput::Asked(of.clone()),
+            CopyRequestKind::Inquire => CopyInput::Inquired(of.clone()),
         };
         let (tell, told) = oneshot::channel();
-        lock(&self.waiting).peers.insert(key.clone(), tell);
+        lock(&self.waiting).peers.insert(of.clone(), tell);
         self.handle_copy_input(input).await;
         let yes = timeout(timeouts::PROMISE, told).await;
-        lock(&self.waiting).peers.remove(&key);
+        lock(&self.waiting).peers.remove(&of);
         Ok(CopyAnswer::Flag(matches!(yes, Ok(Ok(true)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::services::test_kit::TestServices;
+
+    fn file() -> CopyKey {
+        ("cell".parse().unwrap(), Oid::from([7; 20]))
+    }
+
+    /// Terms that fail, because there is no peer to ask.
+    fn terms(promises: u32) -> DropTerms {
+        DropTerms {
+            promises,
+            peers: Vec::new(),
+            counts_for_number: true,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_second_drop_gets_the_refusal_of_the_running_one() {
+        let services = TestServices::new().await;
+        let attempt = |promises, may_join| {
+            services
+                .promises
+                .attempt_drop(file(), terms(promises), may_join)
+        };
+        // The runtime has one thread, so the attempt cannot end before all three have begun.
+        let (first, joined, with_terms) =
+            futures::future::join3(attempt(2, true), attempt(3, true), attempt(4, false)).await;
+        let why = "0 other nodes have promised to keep a copy; 2 must";
+        assert_eq!(first, Err(DropCopyError(why.to_owned())));
+        assert_eq!(joined, first);
+        assert_eq!(
+            with_terms.unwrap_err().0,
+            "the file is already being dropped"
+        );
+        assert!(attempt(5, true).await.unwrap_err().0.ends_with("5 must"));
+    }
+
+    #[tokio::test]
+    async fn a_second_drop_waits_for_the_success_of_the_running_one() {
+        let services = TestServices::new().await;
+        let promises = &services.promises;
+        lock(&promises.waiting).own.insert(file(), Vec::new());
+        let mut joined = pin!(promises.attempt_drop(file(), terms(1), true));
+        assert_eq!(joined.as_mut().now_or_never(), None);
+        promises.clone().complete_drop(file(), 1).await;
+        assert_eq!(joined.await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_drop_leaves_no_other_one_waiting() {
+        let services = TestServices::new().await;
+        let attempt = || services.promises.attempt_drop(file(), terms(1), true);
+        assert_eq!(attempt().now_or_never(), None);
+        assert!(attempt().await.unwrap_err().0.ends_with("1 must"));
     }
 }

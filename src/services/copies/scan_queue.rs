@@ -20,9 +20,7 @@ pub(crate) struct ScanQueue {
 impl ScanQueue {
     /// Requests a scan after a volume's view has changed.
     pub(crate) fn request(&self, volume: &VolumeName) {
-        let mut all = lock(&self.volumes);
-        all.insert(volume.clone());
-        drop(all);
+        lock(&self.volumes).insert(volume.clone());
         self.requested.notify_one();
     }
 
@@ -32,7 +30,6 @@ impl ScanQueue {
     }
 
     pub(super) fn next(&self) -> Option<VolumeName> {
-        let mut all = lock(&self.volumes);
-        all.pop_first()
+        lock(&self.volumes).pop_first()
     }
 }

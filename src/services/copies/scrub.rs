@@ -3,29 +3,30 @@
 //! Invariant: a damaged chunk is marked as missing before the repair starts, so the node never
 //! advertises the chunk. Tasks: a single task, reading in small steps on a blocking thread.
 
-pub(crate) mod packs;
+mod packs;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::packs::PackScrubber;
 use super::keep::KeepService;
 use super::pass_trigger::PassTrigger;
 use super::reports::VolumeScrubReport;
 use crate::base::id::VolumeName;
 use crate::base::jobs;
 use crate::base::jobs::Jobs;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::services::blocking::Blocking;
 use crate::services::objects::ObjectService;
 use crate::services::volumes::VolumeService;
 use crate::volume::{Volume, VolumeResult};
 
 /// Interval between scrub steps.
-pub(crate) const STEP_INTERVAL: Duration = Duration::from_secs(60);
+const STEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
 const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Minimum and maximum bytes per background step.
@@ -43,8 +44,28 @@ pub(crate) struct ScrubService {
     pub(crate) packs: PackScrubber,
 }
 
+/// The state of the checks of all volumes.
+#[derive(Debug, Default)]
+pub(crate) struct PackScrubber {
+    volumes: Mutex<BTreeMap<VolumeName, PackScrubState>>,
+    /// Signalled when a read has hit a damaged object.
+    pub(crate) read_failed: Arc<Notify>,
+}
+
+/// What the checks of one volume have found.
+#[derive(Debug, Default)]
+struct PackScrubState {
+    /// The last pack that the background check has read.
+    position: Option<PathBuf>,
+    /// The bytes that the background check may read. Negative after a large pack.
+    allowance: i64,
+    repaired: u64,
+    /// The packs that are still damaged, with the reason.
+    damaged: BTreeMap<PathBuf, String>,
+}
+
 /// Returns the bytes that a background step reads of a store with `total` bytes.
-pub(crate) fn step_bytes(total: u64) -> u64 {
+fn step_bytes(total: u64) -> u64 {
     let (least, most) = STEP_BYTES_RANGE;
     (total.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs()).clamp(least, most)
 }
@@ -52,8 +73,8 @@ pub(crate) fn step_bytes(total: u64) -> u64 {
 /// Starts the jobs that verify and repair.
 pub(crate) fn start(service: &Arc<ScrubService>, jobs: &Jobs) {
     jobs.spawn_for("scrub-chunks", service, check_chunks);
-    jobs.spawn_for("scrub-packs", service, packs::check_in_background);
-    jobs.spawn_for("repair-packs", service, packs::repair_after_failed_reads);
+    jobs.spawn_for("scrub-packs", service, ScrubService::check_packs);
+    jobs.spawn_for("repair-packs", service, ScrubService::repair_packs);
 }
 
 async fn check_chunks(service: Arc<ScrubService>) {
@@ -64,10 +85,7 @@ async fn check_chunks(service: Arc<ScrubService>) {
         for v in service.volumes.all() {
             let before = found.get(v.name()).copied().unwrap_or(0);
             let volume = v.clone();
-            let done = service.blocking(move |service| {
-                let damage = service.scrub_step(&volume, before);
-                damage.map_err(CommandError::failed)
-            });
+            let done = service.blocking(move |this| Ok(this.scrub_step(&volume, before)?));
             match jobs::round(done).await {
                 Ok(damage) => drop(found.insert(v.name().clone(), damage)),
                 Err(e) => jobs::note_error(format!("volume {}: scrub step failed", v.name()), e),
@@ -102,11 +120,8 @@ impl ScrubService {
 
     /// Verifies the content of every volume. Blocking.
     pub(crate) fn scrub_all(&self) -> CommandResult<Vec<VolumeScrubReport>> {
-        let mut out = Vec::new();
-        for v in self.volumes.all() {
-            out.push(self.scrub_volume(&v).map_err(CommandError::failed)?);
-        }
-        Ok(out)
+        let volumes = self.volumes.all();
+        volumes.iter().map(|v| Ok(self.scrub_volume(v)?)).collect()
     }
 
     fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<VolumeScrubReport> {

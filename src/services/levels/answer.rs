@@ -38,13 +38,10 @@ impl LevelService {
             }
             Ok(this.replica_states(&Arc::new(claim)).await)
         });
-        table.serve(
-            self,
-            |this, _, VersionRequest { volume, path }| async move {
-                let path = VolumePath::new(&path).map_err(CommandError::failed)?;
-                this.path_version(volume, path).await
-            },
-        );
+        table.serve(self, |this, _, request: VersionRequest| async move {
+            let path = VolumePath::new(&request.path).map_err(CommandError::failed)?;
+            this.path_version(request.volume, path).await
+        });
     }
 
     /// Returns this node's state of each item, once no item is pending or a second has passed.
@@ -55,7 +52,7 @@ impl LevelService {
         let end = Instant::now() + LONG_POLL;
         for item in &claim.items {
             if let ReplicaItem::Object(entry) = item
-                && let Err(error) = self.placement.adopt_object(&claim.volume, *entry).await
+                && let Err(error) = self.adopt_object(&claim.volume, *entry).await
             {
                 tracing::debug!(%error, "cannot take over an object yet");
             }
@@ -69,8 +66,7 @@ impl LevelService {
         loop {
             let check = async {
                 let shared = claim.clone();
-                let states = self
-                    .blocking(move |this| this.check_claim(&shared).map_err(CommandError::failed));
+                let states = self.blocking(move |this| Ok(this.check_claim(&shared)?));
                 let states = states.await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot confirm a write");
                     vec![ReplicaState::Pending; claim.items.len()]
@@ -82,6 +78,33 @@ impl LevelService {
                 return states;
             }
         }
+    }
+
+    /// Takes an entry that a member wants confirmed, and requests its content if needed.
+    async fn adopt_object(
+        self: &Arc<Self>,
+        name: &VolumeName,
+        entry: CatalogEntry,
+    ) -> CommandResult<()> {
+        if !entry.is_in(name) {
+            return Err(CommandError::failed("the object is in another volume"));
+        }
+        let name = name.clone();
+        let volume = self.blocking(move |this| this.volumes.open(&name)).await?;
+        self.objects.merge_catalog(vec![entry]).await?;
+        let (v, sha256) = (volume.clone(), Sha256(entry.sha256));
+        let is_kept = self.blocking(move |this| Ok(this.keeps_object(&v, &entry)?));
+        if entry.fate != ObjectFate::Deleted && is_kept.await? {
+            self.objects.learn_manifest(&volume, sha256).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node is to keep the content of an object. Blocking.
+    fn keeps_object(&self, volume: &Arc<Volume>, entry: &CatalogEntry) -> VolumeResult<bool> {
+        let item = self.keep.item_by_sha256(volume, entry.sha256)?;
+        let owns = self.placement.owns_item(volume, item.as_ref());
+        Ok(owns.unwrap_or_else(|| self.keep.keeps_all_objects(volume)))
     }
 
     /// Blocks on the disk.
@@ -118,11 +141,8 @@ impl LevelService {
                     }
                     None => self.keep.keeps_all_objects(&volume),
                 };
-                self.content_state(
-                    &volume,
-                    self.objects.object_head(&volume, *sha256)?,
-                    is_kept,
-                )
+                let head = self.objects.object_head(&volume, *sha256)?;
+                self.content_state(&volume, head, is_kept)
             }
         };
         claim.items.iter().map(state).collect()
@@ -141,9 +161,8 @@ impl LevelService {
         if let Some(item) = self.keep.item_by_head(volume, head)? {
             return Ok(Some(item));
         }
-        let successor = VolumePath::new(path)
-            .ok()
-            .and_then(|path| self.placement.large_file_at(volume, &path));
+        let path = VolumePath::new(path).ok();
+        let successor = path.and_then(|path| self.placement.large_file_at(volume, &path));
         successor.map_or(Ok(None), |head| self.keep.item_by_head(volume, &head))
     }
 
@@ -153,16 +172,14 @@ impl LevelService {
         entry: &CatalogEntry,
     ) -> VolumeResult<ReplicaState> {
         let known = self.objects.catalog.entry(volume.name(), &entry.sha256);
-        Ok(
-            match known.filter(|known| known.supersedes_or_equals(entry)) {
-                None => ReplicaState::Pending,
-                Some(known) if known.fate == ObjectFate::Deleted => ReplicaState::Durable,
-                Some(_) => {
-                    let head = self.objects.object_head(volume, entry.sha256)?;
-                    self.content_state(volume, head, self.placement.keeps_object(volume, entry)?)?
-                }
-            },
-        )
+        match known.filter(|known| known.supersedes_or_equals(entry)) {
+            None => Ok(ReplicaState::Pending),
+            Some(known) if known.fate == ObjectFate::Deleted => Ok(ReplicaState::Durable),
+            Some(_) => {
+                let head = self.objects.object_head(volume, entry.sha256)?;
+                self.content_state(volume, head, self.keeps_object(volume, entry)?)
+            }
+        }
     }
 
     /// Returns the state of large content, and requests content that is to be kept.
@@ -204,10 +221,8 @@ impl LevelService {
         path: VolumePath,
     ) -> CommandResult<PathVersion> {
         self.blocking(move |this| {
-            let found = this
-                .volumes
-                .get(&volume)
-                .map(|v| this.read_version(&v, &path));
+            let volume = this.volumes.get(&volume);
+            let found = volume.map(|v| this.read_version(&v, &path));
             let found = found.transpose().map_err(CommandError::failed)?;
             Ok(PathVersion {
                 takes_writes: this.members.takes_writes(),

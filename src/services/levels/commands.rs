@@ -65,9 +65,6 @@ impl LevelService {
             let volume = this.volumes.require(of.volume)?;
             this.locate(volume.name(), &of.path).await
         });
-        table.add(self, |this, command: ChangeObjectCommand| async move {
-            this.change_object(command.object, command.change, command.demand)
-                .await
-        });
+        table.add(self, Self::change_object);
     }
 }

@@ -47,10 +47,8 @@ struct ConfirmProgress {
 
 impl ConfirmProgress {
     fn report(&self, level: ConsistencyLevel, members: &[MemberInfo]) -> ReplicaReport {
-        let (count, reached) = (
-            self.tally.count(),
-            self.tally.is_reached() || !level.waits(),
-        );
+        let count = self.tally.count();
+        let reached = self.tally.is_reached() || !level.waits();
         let reason = |node| {
             let reason = self.reasons.get(&node).copied().unwrap_or(REASON_SILENT);
             (!reached && self.tally.is_lacking(node)).then_some(reason)
@@ -73,10 +71,7 @@ impl LevelService {
         (volume, view): (&Volume, &View),
         path: Option<&VolumePath>,
     ) -> PathResult<ReplicaClaim> {
-        let snapshot = self
-            .volumes
-            .history(volume)
-            .current_snapshot(&history_tip(view));
+        let snapshot = (self.volumes.history(volume)).current_snapshot(&history_tip(view));
         let large = |path: &[u8], head| ReplicaItem::LargeFile {
             path: path.to_vec(),
             head,
@@ -88,9 +83,8 @@ impl LevelService {
                     items = vec![large(path.as_bytes(), it.blob)];
                 }
                 Some(it) if it.kind == FileKind::Dir => {
-                    for file in
-                        ViewPathResolver::new(volume, view).large_files_below(path.as_bytes())?
-                    {
+                    let mut paths = ViewPathResolver::new(volume, view);
+                    for file in paths.large_files_below(path.as_bytes())? {
                         items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
                     }
                 }
@@ -120,15 +114,14 @@ impl LevelService {
                 heads: claim.heads.clone(),
                 items: items.to_vec(),
             };
-            let report = self
-                .confirm_part(Arc::new(part), level, deadline, observer)
-                .await;
+            let report = self.confirm_part(Arc::new(part), level, deadline, observer);
+            let report = report.await;
             if !report.reached {
                 return report;
             }
-            worst = worst
-                .filter(|it| it.durable <= report.durable)
-                .or(Some(report));
+            if worst.as_ref().is_none_or(|it| report.durable < it.durable) {
+                worst = Some(report);
+            }
         }
         worst.unwrap_or_default()
     }
@@ -150,10 +143,7 @@ impl LevelService {
         };
         tally.record(self.members.id(), &own);
         if !level.waits() {
-            let others = ids
-                .iter()
-                .filter(|node| **node != self.members.id())
-                .copied();
+            let others = ids.iter().copied().filter(|it| *it != self.members.id());
             for (node, states) in self.assume_states(others.collect(), &claim).await {
                 tally.record(node, &states);
             }
@@ -239,6 +229,8 @@ impl LevelService {
                 let policy = gossiped(tags::KEY_KEEPS);
                 let is = |wanted: KeepPolicy| policy == Some(&wanted.to_string());
                 let own_tags = tags::parse(gossiped(tags::KEY).map_or("", String::as_str));
+                let keeps_all =
+                    !(is(KeepPolicy::Pinned) || is(KeepPolicy::Tagged) || is(KeepPolicy::None));
                 let mut keeps = |item: &ReplicaItem| match item {
                     ReplicaItem::Commits => true,
                     ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => true,
@@ -247,16 +239,12 @@ impl LevelService {
                         let wanted = tags::parse(&wanted.unwrap_or_default());
                         wanted.iter().any(|tag| own_tags.contains(tag))
                     }
-                    _ => ![KeepPolicy::Pinned, KeepPolicy::Tagged, KeepPolicy::None]
-                        .into_iter()
-                        .any(is),
+                    _ => keeps_all,
                 };
-                let state = |(item, owners): (_, &Option<Vec<NodeId>>)| match owners
-                    .as_ref()
-                    .map_or_else(|| keeps(item), |it| it.contains(&node))
-                {
-                    true => ReplicaState::Pending,
-                    false => ReplicaState::NotKept,
+                let state = |(item, owners): (_, &Option<Vec<NodeId>>)| match owners {
+                    Some(owners) if owners.contains(&node) => ReplicaState::Pending,
+                    None if keeps(item) => ReplicaState::Pending,
+                    _ => ReplicaState::NotKept,
                 };
                 assumed.insert(node, claim.items.iter().zip(&owners).map(state).collect());
             }
@@ -284,9 +272,7 @@ impl LevelService {
                 ReplicaItem::Object(entry) => self.keep.item_by_sha256(volume, entry.sha256),
                 ReplicaItem::LfsFile(sha256) => self.keep.item_by_sha256(volume, *sha256),
             };
-            Ok(item
-                .map_err(CommandError::failed)?
-                .and_then(|it| placement.owners_of(&it)))
+            Ok(item?.and_then(|it| placement.owners_of(&it)))
         };
         items.iter().map(owners).collect()
     }
@@ -334,17 +320,11 @@ impl LevelWaiter for SyncWaiter {
         let left = deadline.saturating_duration_since(std::time::Instant::now());
         let report = interrupt::recv_timeout(&wait, left + RETRY_DELAY * 20);
         task.abort();
-        match report
-            .ok()
-            .flatten()
-            .ok_or("the wait for other nodes was interrupted")?
-        {
-            report if report.reached => Ok(()),
-            report => Err(format!(
-                "level={level}: {}; {}",
-                report.describe_shortfall(),
-                report.describe_lacking()
-            )),
+        let report = (report.ok().flatten()).ok_or("the wait for other nodes was interrupted")?;
+        if report.reached {
+            return Ok(());
         }
+        let (shortfall, lacking) = (report.describe_shortfall(), report.describe_lacking());
+        Err(format!("level={level}: {shortfall}; {lacking}"))
     }
 }

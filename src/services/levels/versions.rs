@@ -50,13 +50,9 @@ impl LevelService {
             while self.volumes.check_or_wait(has_arrived()).await.is_none() {}
             Ok(())
         };
-        Ok(self
-            .with_enough_members(
-                self.roles.hosts_of(volume),
-                (level, deadline),
-                catch_up_with,
-            )
-            .await)
+        let hosts = self.roles.hosts_of(volume);
+        let report = self.with_enough_members(hosts, (level, deadline), catch_up_with);
+        Ok(report.await)
     }
 
     /// Runs `attempt` for the other `members` until enough attempts have succeeded. This node, if
@@ -67,10 +63,8 @@ impl LevelService {
         (level, deadline): (ConsistencyLevel, Instant),
         attempt: impl Fn(NodeId) -> F,
     ) -> ReplicaReport {
-        let others = members
-            .iter()
-            .map(|it| it.node)
-            .filter(|it| *it != self.members.id());
+        let ids = members.iter().map(|it| it.node);
+        let others = ids.filter(|it| *it != self.members.id());
         let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
         let (nodes, open, attempt) = (members.len().max(1), &Mutex::new(open), &attempt);
         let repeat = |node| async move {

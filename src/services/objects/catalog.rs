@@ -165,16 +165,13 @@ impl ObjectCatalog {
     ) -> io::Result<CatalogEntry> {
         let mut file = lock(&self.file);
         let known = self.entry(volume, &sha256);
-        let is_replicated = known.is_some_and(|it| it.fate == ObjectFate::Replicated);
+
         let entry = CatalogEntry {
             volume: volume_key(volume),
             sha256,
             len,
             time_ms: clock::now_ms().max(known.map_or(0, |it| it.time_ms.saturating_add(1))),
-            fate: match fate {
-                ObjectFate::Stored if is_replicated => ObjectFate::Replicated,
-                fate => fate,
-            },
+            fate,
         };
         self.append(&mut file, vec![entry])?;
         Ok(entry)
@@ -214,9 +211,8 @@ impl ObjectCatalog {
 
     /// Returns the entries after a cursor. A cursor of another run starts at the beginning.
     pub(crate) fn page_after(&self, cursor: FeedCursor) -> FeedPage<CatalogEntry> {
-        read_lock(&self.table)
-            .log
-            .page_after(cursor, PAGE_ENTRIES_MAX)
+        let table = read_lock(&self.table);
+        table.log.page_after(cursor, PAGE_ENTRIES_MAX)
     }
 
     /// Returns the next objects of a volume by id. The batch is empty after the last object.
@@ -225,10 +221,9 @@ impl ObjectCatalog {
         volume: &VolumeName,
         after: Option<[u8; 32]>,
     ) -> Vec<CatalogEntry> {
+        let after = after.map(|it| Cid::File(it).to_string().into_bytes());
         let query = ListingQuery {
-            after: after
-                .map(|it| Cid::File(it).to_string().into_bytes())
-                .unwrap_or_default(),
+            after: after.unwrap_or_default(),
             limit: BATCH_ENTRIES_MAX,
             ..ListingQuery::default()
         };

@@ -32,11 +32,11 @@ impl ObjectService {
     pub(super) fn read_chunk(&self, request: ChunkReadCommand) -> CommandResult<String> {
         let volume = self.volumes.require(Some(request.volume))?;
         let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
-        (volume.check_readable(FileKind::Large, head)).map_err(CommandError::failed)?;
+        volume.check_readable(FileKind::Large, head)?;
         let _hold = volume.hold_content(head);
-        let place = find_chunk(&volume, head, request.offset).map_err(CommandError::failed)?;
+        let place = find_chunk(&volume, head, request.offset)?;
         let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
-        let (chunks, mut fetches) = (volume.chunks().map_err(CommandError::failed)?, 0);
+        let (chunks, mut fetches) = (volume.chunks()?, 0);
         let bytes = loop {
             match chunks.read(&place.chunk.id) {
                 Ok(Some(bytes)) => break bytes,
@@ -47,12 +47,9 @@ impl ObjectService {
                 Err(error) => return Err(CommandError::failed(error)),
             }
             require_connection(self, request.waits_for_peers)?;
-            let len = volume
-                .manifest_head(&head)
-                .map_err(CommandError::failed)?
-                .len;
+            let len = volume.manifest_head(&head)?.len;
             let range = place.at..len.min(place.at + FETCH_BYTES);
-            (volume.fetch_range(&head, range)).map_err(CommandError::failed)?;
+            volume.fetch_range(&head, range)?;
         };
         let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
         let rest = bytes.get(skipped..).unwrap_or_default();

@@ -2,17 +2,25 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
 
-use super::ObjectService;
+use super::catalog::ObjectFate;
+use super::{ObjectService, SharedObjectBytes, while_adding};
 use crate::base::cid::Cid;
+use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
-use crate::base::timeouts;
-use crate::control::failure::CommandResult;
+use crate::control::byte_stream::ByteStream;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::table::CommandTable;
 use crate::control::{Command, WithDownload, WithUpload, command};
-use crate::network::peers::limit_silence;
 use crate::services::blocking::Blocking;
+use crate::storage::chunk::Sha256;
+
+/// Bytes per read.
+const STEP_BYTES: usize = 256 << 10;
 
 /// Asks for the bytes of a large file from an offset on. The answer is base64, and ends at the end
 /// of the chunk or earlier.
@@ -129,6 +137,52 @@ pub struct ListObjectsCommand {
 }
 command!(ListObjectsCommand, "placement list-objects" => ObjectPage, NO_TIMEOUT);
 
+/// Streams the content of a file.
+struct FileContentStream {
+    /// `None` while a blocking thread reads from the source.
+    source: Option<Box<dyn ContentReader>>,
+    at: u64,
+}
+
+#[async_trait]
+impl ByteStream for FileContentStream {
+    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
+        let Some(mut source) = self.source.take() else {
+            return Ok(None);
+        };
+        let at = self.at;
+        let work = tokio::task::spawn_blocking(move || {
+            let left = usize::try_from(source.len() - at).unwrap_or(usize::MAX);
+            let read = match left {
+                0 => Ok(Bytes::new()),
+                _ => source.read(at, left.min(STEP_BYTES)),
+            };
+            (source, left, read)
+        });
+        let (source, left, read) = work.await.map_err(CommandError::bug)?;
+        let bytes =
+            read.map_err(|e| CommandError::failed(format!("cannot read the content: {e}")))?;
+        if bytes.is_empty() && left > 0 {
+            return Err(CommandError::failed(
+                "the content is shorter than its recorded length",
+            ));
+        }
+        self.source = Some(source);
+        self.at += bytes.len() as u64;
+        Ok(Some(bytes).filter(|b| !b.is_empty()))
+    }
+}
+
+/// Streams a single in-memory buffer.
+struct BufferStream(Option<Bytes>);
+
+#[async_trait]
+impl ByteStream for BufferStream {
+    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
+        Ok(self.0.take().filter(|b| !b.is_empty()))
+    }
+}
+
 impl ObjectService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_upload(self, |this, command: AddCommand, content| {
@@ -144,47 +198,102 @@ impl ObjectService {
         table.add(self, |this, StatObjectCommand(query)| async move {
             this.object(query).await
         });
-        table.add(
-            self,
-            |this, ListObjectsCommand { volume, after }| async move {
-                this.page_of_objects(volume, after).await
-            },
-        );
+        table.add(self, Self::list);
     }
 
-    /// Copies the catalogs of the members. Returns the names of the members that did not answer.
-    pub(crate) async fn catch_up_with_catalogs(self: &Arc<Self>) -> Vec<String> {
-        let others = self
-            .members
-            .current()
-            .into_iter()
-            .filter(|it| it.node != self.members.id());
-        let copies = others.map(|member| async move {
-            let copy = limit_silence(timeouts::INQUIRY, self.copy_catalog(member.node));
-            let has_answered = member.connected && matches!(copy.await, Ok(Ok(())));
-            (!has_answered).then_some(member.name)
-        });
-        futures::future::join_all(copies)
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
-    }
-
-    pub(crate) async fn page_of_objects(
+    /// Stores content and waits until the content is durable.
+    pub(crate) async fn add(
         self: &Arc<Self>,
-        volume: Option<VolumeName>,
-        after: Option<Cid>,
-    ) -> CommandResult<ObjectPage> {
-        let volume = self.volumes.require(volume)?;
-        let (after, silent) = match after {
+        what: AddCommand,
+        bytes: &mut dyn ByteStream,
+    ) -> CommandResult<AddResponse> {
+        let volume = self.volumes.require(what.volume)?;
+        if self.members.is_leaving() {
+            return Err(CommandError::failed("this node is leaving the cell"));
+        }
+        let index = self.open_large_file_index(&volume).await?;
+        let s = index.clone();
+        let upload = self.blocking(move |_| Ok(s.create_temp_file()?)).await?;
+        let (file, path) = upload.into_parts();
+        let mut file = tokio::fs::File::from_std(file);
+        while let Some(part) = bytes.next().await? {
+            file.write_all(&part).await.map_err(while_adding)?;
+        }
+        file.flush().await.map_err(while_adding)?;
+        drop(file);
+        let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
+        self.record_object(&volume, (sha256, length), ObjectFate::Replicated)
+            .await?;
+        let id = Cid::File(sha256.0);
+        Ok(AddResponse { id, length })
+    }
+
+    /// Looks up content by id. Returns the length and a stream.
+    pub(crate) async fn get(
+        self: &Arc<Self>,
+        what: ObjectQuery,
+    ) -> CommandResult<(u64, Box<dyn ByteStream>)> {
+        let volume = self.volumes.require(what.volume)?;
+        match what.id {
+            Cid::File(sha256) => {
+                let source = self.open_by_sha256(&volume, Sha256(sha256)).await?;
+                let length = source.len();
+                let source = Some(source);
+                Ok((length, Box::new(FileContentStream { source, at: 0 })))
+            }
+            Cid::Git(id) => {
+                let found = self.find_git_object(&volume, id).await?.0;
+                let bytes = Bytes::from_owner(SharedObjectBytes(found.data));
+                Ok((bytes.len() as u64, Box::new(BufferStream(Some(bytes)))))
+            }
+        }
+    }
+
+    /// Returns the metadata of stored content.
+    pub(crate) async fn object(self: &Arc<Self>, what: ObjectQuery) -> CommandResult<ObjectStat> {
+        let volume = self.volumes.require(what.volume)?;
+        let id = what.id;
+        let sha256 = match id {
+            Cid::File(sha256) => Sha256(sha256),
+            Cid::Git(git) => {
+                let (o, is_here) = self.find_git_object(&volume, git).await?;
+                let length = o.data.len() as u64;
+                return Ok(ObjectStat {
+                    id,
+                    kind: o.kind.to_string(),
+                    length,
+                    length_here: if is_here { length } else { 0 },
+                    pieces: None,
+                    pieces_here: None,
+                });
+            }
+        };
+        self.check_not_deleted(&volume, sha256)?;
+        let index = self.open_large_file_index(&volume).await?;
+        let head = match index.head(&sha256) {
+            Some(head) => head,
+            None => self.fetch_manifest(&volume, sha256, Ok).await?,
+        };
+        let part = self.blocking(move |_| Ok(index.count_local_chunks(&head)?));
+        let part = part.await?;
+        Ok(ObjectStat {
+            id,
+            kind: "file".to_owned(),
+            length: head.len,
+            length_here: part.local_bytes,
+            pieces: Some(part.chunks),
+            pieces_here: Some(part.local_chunks),
+        })
+    }
+
+    async fn list(self: Arc<Self>, command: ListObjectsCommand) -> CommandResult<ObjectPage> {
+        let volume = self.volumes.require(command.volume)?;
+        let (after, silent) = match command.after {
             Some(Cid::File(sha256)) => (Some(sha256), Vec::new()),
             _ => (None, self.catch_up_with_catalogs().await),
         };
-        let batch = self
-            .blocking(move |this| Ok(this.catalog.batch_after(volume.name(), after)))
-            .await?;
-        let objects: Vec<_> = (batch.iter())
+        let batch = self.blocking(move |this| Ok(this.catalog.batch_after(volume.name(), after)));
+        let objects: Vec<_> = (batch.await?.iter())
             .map(|entry| CatalogObject {
                 id: Cid::File(entry.sha256),
                 length: entry.len,

@@ -1,4 +1,4 @@
-//! Client and server for looking up content by id on members.
+//! Finds content by id: on disk, or else on the members. Also answers the members that look for content.
 //!
 //! The response to a [`FindRequest`] starts
 //! with a status byte. After [`GIVEN`] follow, for a file, the manifest head and a pack of the
@@ -23,14 +23,20 @@ use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
-use super::ObjectService;
+use super::{ObjectService, spread};
 use crate::base::cid::Cid;
+use crate::base::content::ContentReader;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::model::FileKind;
 use crate::network::peers::{PeerNetwork, RecvStream, limit_silence};
-use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams};
+use crate::network::request::{
+    NAME_BYTES_MAX, PeerRequest, RequestKind, RequestStreams, RequestTable,
+};
+use crate::services::blocking::Blocking;
+use crate::services::volumes::large_file_index::head_id;
 use crate::storage::chunk::manifest::{HEAD_BYTES, ManifestHead};
 use crate::storage::chunk::{Sha256, manifest};
 use crate::storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
@@ -45,7 +51,7 @@ const GIVEN: u8 = 1;
 const SMALL_PACK_BYTES: u64 = JOURNALED_COMMIT_BYTES_MAX as u64;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct FindRequest {
+struct FindRequest {
     volume: VolumeName,
     id: Cid,
 }
@@ -59,7 +65,7 @@ impl PeerRequest for FindRequest {
 }
 
 /// The body of a response, after the status byte. Reads block, so use a blocking thread.
-pub(crate) struct FindResponse {
+struct FindResponse {
     from: RecvStream,
     runtime: Handle,
 }
@@ -83,10 +89,121 @@ async fn send_request(
     Ok((from.read_u8().await? == GIVEN).then_some(FindResponse { from, runtime }))
 }
 
+fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
+    let what = format!(
+        "{id} is not in volume {} of this node; {why}",
+        volume.name()
+    );
+    CommandError::failed(what).hint("cellfs members shows who is connected")
+}
+
+/// Reads and verifies a local git object.
+fn read_git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<GitObject>> {
+    volume.remover().check_not_purged(FileKind::File, *id)?;
+    match volume.repo().find(id).map_err(CommandError::failed)? {
+        Some(o) if id_of(o.kind, &o.data) != *id => {
+            let why = format!("git object {id} is damaged on this node");
+            Err(CommandError::failed(why).hint("git fsck in the volume's repository tells more"))
+        }
+        found => Ok(found),
+    }
+}
+
 impl ObjectService {
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, spread::serve);
+        table.serve_streams(self, serve);
+    }
+
+    /// Opens a file by SHA-256, fetching from members if necessary.
+    pub(crate) async fn open_by_sha256(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+    ) -> CommandResult<Box<dyn ContentReader>> {
+        self.check_not_deleted(volume, sha256)?;
+        let index = self.open_large_file_index(volume).await?;
+        let here = index.blocking(move |index| {
+            if let Some(source) = index.source(&sha256, false)? {
+                return Ok(Some(Ok(source)));
+            }
+            let head = index.select_manifest(&sha256)?;
+            Ok(head.map(|head| index.probe_peers(&head).map(|()| index.open_chunked(&head))))
+        });
+        let before = match here.await? {
+            Some(Ok(source)) => return Ok(source),
+            // The known manifest has chunks that nobody has, but a member may have another.
+            Some(Err(e)) => format!("{e}; "),
+            None => String::new(),
+        };
+        let (id, v) = (Cid::File(sha256.0), volume.clone());
+        let take = move |response| {
+            let head = receive_manifest(&v, sha256, response)?;
+            index.fetch_and_verify(&head).map_err(error_text)?;
+            Ok(index.open_chunked(&head))
+        };
+        let fetched = self.ask_members(volume, id, take).await;
+        fetched.map_err(|why| not_found_error(&id, volume, &format!("{before}{why}")))
+    }
+
+    /// Gets the manifest of a file from the connected members unless it is known here, so that the
+    /// file's chunks can be fetched. The content is checked against the SHA-256 when it is read.
+    pub(crate) async fn learn_manifest(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+    ) -> CommandResult<()> {
+        let index = self.open_large_file_index(volume).await?;
+        if index.head(&sha256).is_some() {
+            return Ok(());
+        }
+        let insert = move |head| {
+            let heads = std::iter::once(head_id(&head));
+            index.insert_heads(heads).map_err(error_text)
+        };
+        self.fetch_manifest(volume, sha256, insert).await
+    }
+
+    /// Stores the first manifest of a file that a member sends and `accept` takes. `accept` may block.
+    pub(super) async fn fetch_manifest<T: Send + 'static>(
+        &self,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+        accept: impl Fn(ManifestHead) -> Result<T, String> + Send + Sync + 'static,
+    ) -> CommandResult<T> {
+        let (id, v) = (Cid::File(sha256.0), volume.clone());
+        let take = move |response| accept(receive_manifest(&v, sha256, response)?);
+        let fetched = self.ask_members(volume, id, take).await;
+        fetched.map_err(|why| not_found_error(&id, volume, &why))
+    }
+
+    /// Gets a git object from any connected member, and checks it against its id.
+    pub(crate) async fn fetch_git_object(
+        &self,
+        volume: &Volume,
+        id: Oid,
+    ) -> Result<GitObject, String> {
+        let take = move |response| receive_object(&id, response);
+        self.ask_members(volume, Cid::Git(id), take).await
+    }
+
+    /// Returns a git object, and whether the object is stored locally.
+    pub(crate) async fn find_git_object(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        id: Oid,
+    ) -> CommandResult<(GitObject, bool)> {
+        if let Some(object) = volume.blocking(move |v| read_git_object(v, &id)).await? {
+            return Ok((object, true));
+        }
+        let fetched = self.fetch_git_object(volume, id).await;
+        let object = fetched.map_err(|why| not_found_error(&Cid::Git(id), volume, &why))?;
+        Ok((object, false))
+    }
+
     /// Asks every connected member and returns the first response accepted by `take`. The error
     /// lists the members' failures. `take` may block.
-    pub(crate) async fn ask_members<T: Send + 'static>(
+    async fn ask_members<T: Send + 'static>(
         &self,
         volume: &Volume,
         id: Cid,
@@ -142,7 +259,7 @@ fn error_text(e: impl std::fmt::Display) -> String {
 }
 
 /// Durably stores a received manifest. Does not verify that the chunks match the SHA-256.
-pub(crate) fn receive_manifest(
+fn receive_manifest(
     volume: &Volume,
     sha256: Sha256,
     mut response: impl Read,
@@ -182,19 +299,17 @@ pub(crate) fn receive_manifest(
 }
 
 /// Reads and verifies a git object from a member's response.
-pub(crate) fn receive_object(id: &Oid, response: impl Read) -> Result<GitObject, String> {
+fn receive_object(id: &Oid, response: impl Read) -> Result<GitObject, String> {
     let mut bytes = Vec::new();
     let mut response = response.take(FILE_BYTES_MAX);
     response.read_to_end(&mut bytes).map_err(error_text)?;
     let parsed = incoming::parse(&bytes).map_err(error_text)?;
     let found = parsed.into_objects().into_iter().find(|(o, _)| o == id);
-    found
-        .map(|(_, o)| o)
-        .ok_or_else(|| "the peer sent the wrong object".to_owned())
+    Ok(found.ok_or("the peer sent the wrong object")?.1)
 }
 
 /// Serves a member's request.
-pub(super) async fn serve(
+async fn serve(
     service: Arc<ObjectService>,
     _: NodeId,
     ask: FindRequest,
@@ -222,11 +337,8 @@ fn write_response(
     let repo = &**volume.repo();
     match ask.id {
         Cid::File(sha256) => {
-            let index = service
-                .volumes
-                .large_file_index(&volume)
-                .map_err(io::Error::other)?;
-            let chosen = index.select_manifest(&Sha256(sha256));
+            let index = service.volumes.large_file_index(&volume);
+            let chosen = index.and_then(|it| it.select_manifest(&Sha256(sha256)));
             let Some(head) = chosen.map_err(io::Error::other)? else {
                 return to.write_all(&[ABSENT]);
             };
@@ -238,11 +350,8 @@ fn write_response(
             sent.map(drop).map_err(io::Error::other)
         }
         Cid::Git(id) => {
-            let is_purged = volume
-                .remover()
-                .check_not_purged(FileKind::File, id)
-                .is_err();
-            let found = (!is_purged).then(|| repo.find(&id)).transpose();
+            let unpurged = volume.remover().check_not_purged(FileKind::File, id);
+            let found = unpurged.ok().map(|()| repo.find(&id)).transpose();
             let Some(object) = found.map_err(io::Error::other)?.flatten() else {
                 return to.write_all(&[ABSENT]);
             };

@@ -2,26 +2,21 @@
 //!
 //! Each node offers its catalog as a feed, and merges the feeds of the others. Threads: the runtime.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 
-use super::ObjectService;
 use super::catalog::CatalogEntry;
+use super::{GOSSIP_KEY, ObjectService};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
 use crate::network::feed::{FeedCursor, FeedPage, FeedReader};
-use crate::network::peers::PeerEvent;
+use crate::network::peers::limit_silence;
 use crate::network::request::{PeerRequest, RequestError, RequestKind};
 use crate::services::blocking::Blocking;
-
-/// The gossip key with the end of a node's catalog.
-pub(crate) const GOSSIP_KEY: &str = "objects";
 
 /// Asks for the entries of a member's catalog after a cursor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,30 +36,8 @@ pub(super) async fn serve(
     _: NodeId,
     CatalogRequest(cursor): CatalogRequest,
 ) -> CommandResult<FeedPage<CatalogEntry>> {
-    service
-        .blocking(move |it| Ok(it.catalog.page_after(cursor)))
-        .await
-}
-
-/// How far this node has copied each member's catalog.
-#[derive(Debug, Default)]
-pub(crate) struct CatalogSync {
-    cursors: Mutex<BTreeMap<NodeId, FeedCursor>>,
-    /// Signalled when this catalog or a member's catalog may have changed.
-    pub(crate) changed: Notify,
-}
-
-impl CatalogSync {
-    /// Wakes the task if an event may mean that a member has new entries.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
-        match event {
-            PeerEvent::State { key, .. } if key.starts_with(GOSSIP_KEY) => {
-                self.changed.notify_one();
-            }
-            PeerEvent::Up { .. } | PeerEvent::Lagged { .. } => self.changed.notify_one(),
-            _ => {}
-        }
-    }
+    let page = service.blocking(move |it| Ok(it.catalog.page_after(cursor)));
+    page.await
 }
 
 impl FeedReader for Arc<ObjectService> {
@@ -72,10 +45,8 @@ impl FeedReader for Arc<ObjectService> {
     type Error = RequestError;
 
     fn cursor(&self, peer: NodeId) -> FeedCursor {
-        lock(&self.sync.cursors)
-            .get(&peer)
-            .copied()
-            .unwrap_or_default()
+        let cursors = lock(&self.sync.cursors);
+        cursors.get(&peer).copied().unwrap_or_default()
     }
 
     async fn request_page(
@@ -103,6 +74,17 @@ impl FeedReader for Arc<ObjectService> {
 }
 
 impl ObjectService {
+    /// Copies the catalogs of the members. Returns the names of the members that did not answer.
+    pub(crate) async fn catch_up_with_catalogs(self: &Arc<Self>) -> Vec<String> {
+        let copies = self.members.others().into_iter().map(|member| async move {
+            let copy = limit_silence(timeouts::INQUIRY, self.copy_catalog(member.node));
+            let has_answered = member.connected && matches!(copy.await, Ok(Ok(())));
+            (!has_answered).then_some(member.name)
+        });
+        let silent = futures::future::join_all(copies).await;
+        silent.into_iter().flatten().collect()
+    }
+
     /// Returns whether every connected member with a changed catalog has answered.
     pub(crate) async fn copy_changed_catalogs(self: &Arc<Self>) -> bool {
         let Some(peers) = self.members.peers() else {

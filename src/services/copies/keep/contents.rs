@@ -1,25 +1,13 @@
-//! Lists the content that the layout places: the large files of a view, the objects, and the
-//! [old versions](super::old_versions).
-//!
-//! Objects are read from the catalog in batches, so a visit needs no memory for each object. Content
-//! that is both a file and an object counts as the file, with the higher number. All functions block.
+//! Describes the content that the layout places: large files of a view, objects and old versions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::KeepService;
-use super::old_versions::OldVersions;
-use super::state::KeepBasis;
-use crate::base::config::KeepPolicy;
-use crate::base::copy_number::CopyNumber;
+use super::rules::KeepBasis;
 use crate::base::id::Oid;
-use crate::base::sync::lock;
 use crate::services::copies::rules::claims::KeepStance;
 use crate::services::copies::rules::{PlacedContent, object_slot};
-use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::services::volumes::large_file_index::head_id;
-use crate::storage::chunk::Sha256;
-use crate::volume::{Volume, VolumeResult};
+use crate::services::objects::catalog::CatalogEntry;
 
 /// Why content is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +51,7 @@ impl StoredItem {
         })
     }
 
-    fn of_object(entry: &CatalogEntry, head: Option<Oid>, basis: KeepBasis) -> Self {
+    pub(super) fn of_object(entry: &CatalogEntry, head: Option<Oid>, basis: KeepBasis) -> Self {
         Self {
             sha256: entry.sha256,
             len: entry.len,
@@ -79,133 +67,47 @@ impl StoredItem {
     }
 }
 
-impl KeepService {
-    pub(crate) fn live_object(&self, volume: &Volume, sha256: &[u8; 32]) -> Option<CatalogEntry> {
-        let entry = self.objects.catalog.entry(volume.name(), sha256);
-        entry.filter(|entry| entry.fate != ObjectFate::Deleted)
+/// The old versions of a volume that have a number of copies.
+#[derive(Debug, Default)]
+pub(crate) struct OldVersions {
+    /// By file, and latest first. Each has its successor as `previous`, and counts with the bytes
+    /// that the successor lacks.
+    pub(crate) items: Vec<StoredItem>,
+    positions: HashMap<Oid, usize>,
+    /// The same by SHA-256, for content whose manifest is not here.
+    content_positions: HashMap<[u8; 32], usize>,
+}
+
+impl OldVersions {
+    pub(super) fn push(&mut self, item: StoredItem) {
+        let at = self.items.len();
+        self.positions.extend(item.head.zip(Some(at)));
+        self.content_positions.insert(item.sha256, at);
+        self.items.push(item);
     }
 
-    fn merge_with_object(
-        &self,
-        volume: &Volume,
-        file: &StoredItem,
-        number: CopyNumber,
-    ) -> StoredItem {
-        let mut file = file.clone();
-        if file.copies.is_some()
-            && file.copies < number.count()
-            && self.live_object(volume, &file.sha256).is_some()
-        {
-            file.copies = number.count();
-        }
-        file
+    pub(crate) fn find(&self, head: &Oid) -> Option<&StoredItem> {
+        self.positions.get(head).map(|at| &self.items[*at])
     }
 
-    /// Returns the files as of the last scan.
-    pub(crate) fn scanned_items(
-        &self,
-        volume: &Volume,
-    ) -> VolumeResult<(Arc<StoredItems>, KeepBasis)> {
-        let state = self.keep_state(volume)?;
-        let state = lock(&state);
-        Ok((state.items.clone(), state.basis))
+    pub(super) fn find_content(&self, sha256: &[u8; 32]) -> Option<&StoredItem> {
+        self.items.get(*self.content_positions.get(sha256)?)
     }
+}
 
-    /// Returns the content with a manifest head, as of the last scan and pass.
-    pub(crate) fn item_by_head(
-        &self,
-        volume: &Volume,
-        head: &Oid,
-    ) -> VolumeResult<Option<StoredItem>> {
-        let (files, basis) = self.scanned_items(volume)?;
-        if let Some(file) = files.get(head) {
-            return Ok(Some(self.merge_with_object(volume, file, basis.number)));
-        }
-        if let Some(version) = self.known_old_versions(volume).find(head) {
-            return Ok(Some(version.clone()));
-        }
-        if basis.number == CopyNumber::All {
-            return Ok(None);
-        }
-        let entry = self.live_object(volume, &volume.manifest_head(head)?.sha256.0);
-        Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
-    }
-
-    /// Returns the file, the object or the old version with a SHA-256.
-    pub(crate) fn item_by_sha256(
-        &self,
-        volume: &Arc<Volume>,
-        sha256: [u8; 32],
-    ) -> VolumeResult<Option<StoredItem>> {
-        let (head, basis) = (
-            self.objects.object_head(volume, sha256)?,
-            self.keep_basis(volume.name()),
-        );
-        if let Some(file) = self
-            .scanned_items(volume)?
-            .0
-            .get(&head.unwrap_or_else(|| Oid::from([0; 20])))
-        {
-            return Ok(Some(self.merge_with_object(volume, file, basis.number)));
-        }
-        Ok(self
-            .live_object(volume, &sha256)
-            .map(|entry| StoredItem::of_object(&entry, head, basis))
-            .or_else(|| {
-                self.known_old_versions(volume)
-                    .find_content(&sha256)
-                    .cloned()
-            }))
-    }
-
-    /// Visits `files`, the volume's objects and `old`, as far as they have a number. The order is
-    /// stable, and decides what gets the room on a disk that fills up.
-    pub(crate) fn visit_items(
-        &self,
-        volume: &Arc<Volume>,
-        (files, basis): (&StoredItems, KeepBasis),
-        old: &OldVersions,
-        visit: &mut dyn FnMut(&StoredItem) -> VolumeResult<()>,
-    ) -> VolumeResult<()> {
-        let mut sorted: Vec<_> = files.values().filter(|it| it.copies.is_some()).collect();
-        sorted.sort_unstable_by_key(|it| (it.slot, it.head));
-        for file in sorted {
-            visit(&self.merge_with_object(volume, file, basis.number))?;
-        }
-        if basis.number != CopyNumber::All {
-            self.visit_objects(volume, (files, basis), visit)?;
-        }
-        old.items.iter().try_for_each(visit)
-    }
-
-    fn visit_objects(
-        &self,
-        volume: &Arc<Volume>,
-        (files, basis): (&StoredItems, KeepBasis),
-        visit: &mut dyn FnMut(&StoredItem) -> VolumeResult<()>,
-    ) -> VolumeResult<()> {
-        let mut after = None;
-        loop {
-            let batch = self.objects.catalog.batch_after(volume.name(), after);
-            let Some(last) = batch.last() else { break };
-            after = Some(last.sha256);
-            let index = self
-                .volumes
-                .large_file_index(volume)
-                .map_err(std::io::Error::other)?;
-            for entry in &batch {
-                let head = index.head(&Sha256(entry.sha256)).map(|head| head_id(&head));
-                if !head.is_some_and(|head| files.contains_key(&head)) {
-                    visit(&StoredItem::of_object(entry, head, basis))?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether this node fetches every replicated object of a volume, without the layout.
-    pub(crate) fn keeps_all_objects(&self, volume: &Volume) -> bool {
-        let basis = self.keep_basis(volume.name());
-        basis.number == CopyNumber::All && matches!(basis.keep, KeepPolicy::All | KeepPolicy::Share)
+/// Returns 100 bytes of content that is to have one copy. All bytes of its ids are `n`.
+#[cfg(test)]
+pub(crate) fn test_item(n: u8, slot: u16, kind: ItemKind) -> StoredItem {
+    StoredItem {
+        sha256: [n; 32],
+        len: 100,
+        slot,
+        copies: Some(1),
+        tags: Arc::default(),
+        stance: KeepStance::Neutral,
+        written_ms: 0,
+        head: Some(Oid::from([n; 20])),
+        previous: None,
+        kind,
     }
 }

@@ -5,53 +5,20 @@
 //! of another branch, is placed like an object. All functions block.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::KeepService;
-use super::contents::{ItemKind, StoredItem, StoredItems};
-use super::state::{FileRule, KeepBasis};
+use super::contents::{ItemKind, OldVersions, StoredItem, StoredItems};
+use super::rules::KeepBasis;
+use super::state::FileRule;
 use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::services::copies::rules::claims::KeepStance;
 use crate::services::copies::rules::{object_slot, slot_of};
-use crate::services::inventory::kept_versions::KeptVersion;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::{Volume, VolumeResult};
-
-/// The old versions of a volume that have a number of copies.
-#[derive(Debug, Default)]
-pub(crate) struct OldVersions {
-    /// By file, and latest first. Each has its successor as `previous`, and counts with the bytes
-    /// that the successor lacks.
-    pub(crate) items: Vec<StoredItem>,
-    positions: HashMap<Oid, usize>,
-    /// The same by SHA-256, for content whose manifest is not here.
-    content_positions: HashMap<[u8; 32], usize>,
-}
-
-impl OldVersions {
-    pub(crate) fn find(&self, head: &Oid) -> Option<&StoredItem> {
-        self.positions.get(head).map(|at| &self.items[*at])
-    }
-
-    pub(crate) fn find_content(&self, sha256: &[u8; 32]) -> Option<&StoredItem> {
-        self.content_positions
-            .get(sha256)
-            .map(|at| &self.items[*at])
-    }
-
-    /// Returns the bytes that a version adds to its successor. Reuses the figure of this list.
-    fn measure(&self, volume: &Volume, head: Oid, successor: Option<Oid>) -> VolumeResult<u64> {
-        match (self.find(&head), successor) {
-            (Some(known), _) if known.previous == successor => Ok(known.len),
-            (_, Some(successor)) => volume.bytes_lacking_in(&head, &successor),
-            (_, None) => Ok(volume.manifest_head(&head)?.len),
-        }
-    }
-}
 
 /// Returns what a node's own rules say about an old version, given what they say about its file.
 fn stance_on_old_version(basis: KeepBasis, of_file: KeepStance) -> KeepStance {
@@ -70,6 +37,13 @@ impl KeepService {
         all.get(volume.name()).cloned().unwrap_or_default()
     }
 
+    /// Reads the history of all volumes ahead of the first list. A failure shows again in that list.
+    pub(crate) fn read_histories(&self) {
+        for volume in self.volumes.all() {
+            let _ = self.inventory.kept_versions(&volume, |_| true);
+        }
+    }
+
     /// Lists the old versions for a pass. An unreadable history leaves the list as it was, because
     /// it must not keep current files from healing.
     pub(crate) fn update_old_versions(
@@ -77,13 +51,10 @@ impl KeepService {
         volume: &Arc<Volume>,
         scanned: (&StoredItems, KeepBasis),
     ) -> Arc<OldVersions> {
+        let name = volume.name();
         match self.list_old_versions(volume, scanned) {
-            Ok(list) => {
-                lock(&self.state.old_versions).insert(volume.name().clone(), list);
-            }
-            Err(error) => {
-                tracing::warn!(volume = %volume.name(), %error, "cannot list the old versions");
-            }
+            Ok(list) => drop(lock(&self.state.old_versions).insert(name.clone(), list)),
+            Err(error) => tracing::warn!(volume = %name, %error, "cannot list the old versions"),
         }
         self.known_old_versions(volume)
     }
@@ -105,6 +76,12 @@ impl KeepService {
         kept.sort_unstable_by_key(|it| (it.file, Reverse(it.removed), it.sha256));
         let (view, mut list) = (volume.view(), OldVersions::default());
         let mut paths = ViewPathResolver::new(volume, &view);
+        // A version counts with the bytes that it adds to its successor. The last list has most figures.
+        let measure = |head: Oid, successor: Option<Oid>| match (known.find(&head), successor) {
+            (Some(known), _) if known.previous == successor => Ok(known.len),
+            (_, Some(successor)) => volume.bytes_lacking_in(&head, &successor),
+            (_, None) => volume.manifest_head(&head).map(|it| it.len),
+        };
         for versions in kept.chunk_by(|a, b| a.file == b.file) {
             let (rule, mut successor) = match versions[0].file {
                 Some(id) => {
@@ -125,17 +102,17 @@ impl KeepService {
                     continue;
                 }
                 // A faulty member may have written an invalid manifest, which nobody can fetch.
-                let Ok(len) = head.map_or(Ok(0), |head| known.measure(volume, head, successor))
-                else {
+                let Ok(len) = head.map_or(Ok(0), |head| measure(head, successor)) else {
                     continue;
                 };
-                list.positions.extend(head.zip(Some(list.items.len())));
-                list.content_positions
-                    .insert(version.sha256.0, list.items.len());
-                list.items.push(StoredItem {
+                let slot = match version.file {
+                    Some(id) => slot_of(id.branch, id.n),
+                    None => object_slot(&version.sha256.0),
+                };
+                list.push(StoredItem {
                     sha256: version.sha256.0,
                     len,
-                    slot: slot_of_version(version),
+                    slot,
                     copies: number.count(),
                     tags: rule.tags.clone(),
                     stance: stance_on_old_version(basis, rule.stance),
@@ -150,12 +127,5 @@ impl KeepService {
             }
         }
         Ok(Arc::new(list))
-    }
-}
-
-fn slot_of_version(version: &KeptVersion) -> u16 {
-    match version.file {
-        Some(id) => slot_of(id.branch, id.n),
-        None => object_slot(&version.sha256.0),
     }
 }

@@ -4,24 +4,45 @@
 //! path wins. Without a matching rule, `--keep` decides. Invariant: a rule is durable before the
 //! command is acknowledged. Threads: any.
 //!
-//! A volume's `pins` file holds `cellfsP1`, then per rule a `+` or `-`, the path from the root, and
-//! a zero byte.
+//! A volume's `pins` file is a state file of the rules by path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::base::config::KeepPolicy;
-use crate::base::{durable, format};
+use crate::base::copy_number::CopyNumber;
+use crate::base::format;
+use crate::base::state_file::StateFormat;
+use crate::services::copies::rules::claims::KeepStance;
 use crate::volume::VolumeResult;
 use crate::volume::paths::{ViewPathResolver, is_below};
 
-const MAGIC: &[u8; 8] = b"cellfsP1";
-const _: () = assert!(MAGIC[7] == b'0' + format::PINS);
+const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS).migrating(convert_version_1);
 /// Maximum number of rules per volume.
-pub(crate) const RULES_MAX: usize = 10_000;
+const RULES_MAX: usize = 10_000;
 /// The `.gitattributes` attribute listing the node tags a file is retained for.
 const ATTRIBUTE: &str = "keep";
+
+/// What the decisions depend on, beside the view, the pin rules and the tags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeepBasis {
+    /// The node's policy in this volume.
+    pub(crate) keep: KeepPolicy,
+    /// The cell's number of copies.
+    pub(crate) number: CopyNumber,
+    pub(crate) is_draining: bool,
+}
+
+impl KeepBasis {
+    /// Returns what the node's own rules say about content that no pin or tag can name.
+    pub(crate) fn stance_without_path(self) -> KeepStance {
+        match self.keep == KeepPolicy::All && !self.is_draining {
+            true => KeepStance::Keeps,
+            false => KeepStance::Neutral,
+        }
+    }
+}
 
 /// The pin rules of a volume.
 #[derive(Debug, Default)]
@@ -44,28 +65,23 @@ pub(crate) enum KeepRuleReason {
 }
 
 impl PinRules {
+    /// Returns the path of the file in a volume's directory.
+    pub(crate) fn path_in(volume: &Path) -> PathBuf {
+        volume.join("pins")
+    }
+
+    /// Returns whether a release that knows format `version` can read the file at `path`.
+    pub(crate) fn is_readable_by(version: u64, path: &Path) -> bool {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        version >= format::PINS.into() || bytes.first() != Some(&format::PINS)
+    }
+
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let bytes = match std::fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(e) => return Err(e),
-        };
-        let rules = if bytes.is_empty() {
-            Some(BTreeMap::new())
-        } else {
-            parse(&bytes)
-        };
-        let rules = rules.ok_or_else(|| {
-            let why = format!(
-                "{} is damaged or has an unsupported version",
-                path.display()
-            );
-            io::Error::other(why)
-        })?;
-        let path = path.to_owned();
+        let name =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         Ok(Self {
-            path,
-            by_path: rules,
+            by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
+            path: path.to_owned(),
         })
     }
 
@@ -92,25 +108,16 @@ impl PinRules {
             let why = format!("a volume can have at most {RULES_MAX} pinned or dropped paths");
             return Err(io::Error::other(why));
         }
-        let mut bytes = MAGIC.to_vec();
-        for (path, kept) in &rules {
-            bytes.push(if *kept { b'+' } else { b'-' });
-            bytes.extend_from_slice(path);
-            bytes.push(0);
-        }
-        durable::replace(&self.path, &bytes, 0o600)?;
+        FILE_FORMAT.write(&self.path, &rules)?;
         self.by_path = rules;
         Ok(())
     }
 
     /// Returns the rule with the longest path matching `path`.
     fn longest_match(&self, path: &[u8]) -> Option<(&[u8], bool)> {
-        let all = self
-            .by_path
-            .iter()
-            .filter(|(above, _)| is_below(path, above));
-        let longest = all.max_by_key(|(above, _)| above.len());
-        longest.map(|(above, kept)| (above.as_slice(), *kept))
+        let all = self.by_path.iter().map(|(it, kept)| (&it[..], *kept));
+        let matching = all.filter(|(above, _)| is_below(path, above));
+        matching.max_by_key(|(above, _)| above.len())
     }
 
     /// Returns whether the file at `path` is to be retained, and the reason.
@@ -121,9 +128,8 @@ impl PinRules {
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
     ) -> VolumeResult<(bool, KeepRuleReason)> {
-        if let Some((above, kept)) = self
-            .longest_match(path)
-            .filter(|_| keep != KeepPolicy::None)
+        if keep != KeepPolicy::None
+            && let Some((above, kept)) = self.longest_match(path)
         {
             return Ok((kept, KeepRuleReason::Rule(above.to_vec())));
         }
@@ -142,21 +148,17 @@ impl PinRules {
     }
 }
 
-fn parse(bytes: &[u8]) -> Option<BTreeMap<Vec<u8>, bool>> {
-    let mut rest = bytes.strip_prefix(MAGIC)?;
+/// Version 1 holds `cellfsP1` and then for each rule `+` or `-`, the path and a zero byte.
+fn convert_version_1(bytes: &[u8]) -> Option<Vec<u8>> {
+    let records = bytes.strip_prefix(b"cellfsP1")?;
     let mut rules = BTreeMap::new();
-    while !rest.is_empty() {
-        let end = rest.iter().position(|b| *b == 0)?;
-        let (sign, path) = rest.get(..end)?.split_first()?;
-        let kept = match sign {
-            b'+' => true,
-            b'-' => false,
-            _ => return None,
+    for record in records.split_inclusive(|byte| *byte == 0) {
+        let [sign @ (b'+' | b'-'), path @ .., 0] = record else {
+            return None;
         };
-        rules.insert(path.to_vec(), kept);
-        rest = rest.get(end + 1..)?;
+        rules.insert(path, *sign == b'+');
     }
-    Some(rules)
+    postcard::to_stdvec(&rules).ok()
 }
 
 #[cfg(test)]
@@ -213,6 +215,43 @@ mod tests {
         for bytes in [&b"cellfsP9"[..], b"cellfsP1*a\0", b"cellfsP1+a", b"x"] {
             std::fs::write(&path, bytes).unwrap();
             assert!(PinRules::open(&path).is_err(), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn version_1_is_read_and_the_next_write_converts_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PinRules::path_in(dir.path());
+        std::fs::write(&path, b"cellfsP1").unwrap();
+        assert!(PinRules::open(&path).unwrap().is_empty());
+        std::fs::write(&path, b"cellfsP1-\0+a/\xff\0").unwrap();
+        assert!(PinRules::is_readable_by(1, &path));
+        let mut converted = PinRules::open(&path).unwrap();
+        converted.set(b"b", Some(true)).unwrap();
+        assert!(!PinRules::is_readable_by(1, &path) && PinRules::is_readable_by(2, &path));
+        assert_eq!(std::fs::read(&path).unwrap()[0], 2);
+        let rules = [(&b""[..], false), (&b"a/\xff"[..], true), (&b"b"[..], true)];
+        let rules = BTreeMap::from(rules.map(|(path, kept)| (path.to_vec(), kept)));
+        assert_eq!(PinRules::open(&path).unwrap().by_path, rules);
+    }
+
+    #[test]
+    fn a_damaged_file_is_an_error_that_names_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = PinRules::path_in(dir.path());
+        PinRules::open(&path)
+            .unwrap()
+            .set(b"a", Some(true))
+            .unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut changed = intact.clone();
+            changed[at] ^= 1;
+            for damaged in [&changed[..], &intact[..at]] {
+                std::fs::write(&path, damaged).unwrap();
+                let error = PinRules::open(&path).unwrap_err().to_string();
+                assert!(error.contains(path.to_str().unwrap()), "{error}");
+            }
         }
     }
 }

@@ -8,43 +8,21 @@
 //! complete. Threads: the current scan, and command handlers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
-use super::KeepService;
 use super::contents::{ItemKind, StoredItem, StoredItems};
-use super::rules::{KeepRuleReason, PinRules};
+use super::rules::{KeepBasis, KeepRuleReason, PinRules};
 use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
-use crate::base::id::{FileId, Oid, VolumeName};
-use crate::base::sync::lock;
+use crate::base::id::{FileId, Oid};
 use crate::services::copies::rules::claims::KeepStance;
 use crate::services::copies::rules::slot_of;
 use crate::services::roles::tags;
+use crate::services::roles::tags::NodeTags;
 use crate::volume::large::LargeFileChanges;
 use crate::volume::paths::ViewPathResolver;
-use crate::volume::versions::DeletedFile;
 use crate::volume::{Volume, VolumeResult};
-
-/// What the decisions depend on, beside the view, the pin rules and the tags.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeepBasis {
-    /// The node's policy in this volume.
-    pub(crate) keep: KeepPolicy,
-    /// The cell's number of copies.
-    pub(crate) number: CopyNumber,
-    pub(crate) is_draining: bool,
-}
-
-impl KeepBasis {
-    /// Returns what the node's own rules say about content that no pin or tag can name.
-    pub(crate) fn stance_without_path(self) -> KeepStance {
-        match self.keep == KeepPolicy::All && !self.is_draining {
-            true => KeepStance::Keeps,
-            false => KeepStance::Neutral,
-        }
-    }
-}
 
 /// What a file's attributes and this node's own rules say about the file's copies.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +42,7 @@ impl FileRule {
         }
     }
 
-    fn new(
+    pub(super) fn new(
         basis: KeepBasis,
         (is_wanted, reason): &(bool, KeepRuleReason),
         number: Option<CopyNumber>,
@@ -94,6 +72,16 @@ struct TrackedFile {
     previous: Option<Oid>,
 }
 
+/// The file versions to retain and to drop after a scan.
+#[derive(Debug, Default)]
+pub(super) struct KeepPlan {
+    /// Wanted versions, paired with the previous version.
+    pub(super) wanted: Vec<(Oid, Option<Oid>)>,
+    pub(super) unwanted: Vec<Oid>,
+    /// Whether `KeepState::items` was built anew.
+    pub(super) has_new_items: bool,
+}
+
 /// The retention rules and decisions for a volume.
 #[derive(Debug, Default)]
 pub(crate) struct KeepState {
@@ -101,7 +89,7 @@ pub(crate) struct KeepState {
     pub(crate) basis: KeepBasis,
     files: BTreeMap<FileId, TrackedFile>,
     /// The rules, the tags or the basis have changed.
-    is_stale: bool,
+    pub(super) is_stale: bool,
     /// Whether any file may have a number of copies. Until then, `items` is empty.
     is_placed: bool,
     pub(crate) items: Arc<StoredItems>,
@@ -112,6 +100,14 @@ pub(crate) struct KeepState {
 }
 
 impl KeepState {
+    pub(super) fn new(rules: PinRules, basis: KeepBasis) -> Self {
+        Self {
+            rules,
+            basis,
+            ..Self::default()
+        }
+    }
+
     /// Returns the versions of the wanted files in the view.
     pub(crate) fn wanted(&self) -> HashSet<Oid> {
         let all = self.files.values().filter(|file| file.is_wanted);
@@ -153,13 +149,8 @@ impl KeepState {
                     continue;
                 }
                 let known = self.items.get(head).map(|it| (it.sha256, it.len));
-                let read = || {
-                    volume
-                        .manifest_head(head)
-                        .ok()
-                        .map(|it| (it.sha256.0, it.len))
-                };
-                let Some((sha256, len)) = known.or_else(read) else {
+                let read = || volume.manifest_head(head).map(|it| (it.sha256.0, it.len));
+                let Some((sha256, len)) = known.or_else(|| read().ok()) else {
                     continue;
                 };
                 let item = StoredItem {
@@ -178,6 +169,96 @@ impl KeepState {
             }
         }
         items
+    }
+
+    /// Returns whether a rule of this node keeps a version, or the version has no number of copies.
+    /// The placement must then neither drop the version nor cancel its download.
+    pub(crate) fn is_beyond_layout(&self, head: &Oid) -> bool {
+        let item = self.items.get(head);
+        item.is_some_and(|it| it.stance == KeepStance::Keeps || it.copies.is_none())
+    }
+
+    pub(super) fn is_tracking(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    /// Returns the rule and the current version of a large file of the view.
+    pub(super) fn tracked_rule(&self, id: FileId) -> Option<(FileRule, Option<Oid>)> {
+        let file = self.files.get(&id)?;
+        Some((file.rule.clone(), file.heads.first().copied()))
+    }
+
+    /// Adopts the current settings. Returns whether the scan must visit every file, because files
+    /// were not tracked before. `needs_items` starts the tracking without a number for the cell.
+    pub(super) fn adopt_basis(&mut self, basis: KeepBasis, needs_items: bool) -> bool {
+        let is_placed = self.is_placed || needs_items || basis.number != CopyNumber::All;
+        let is_changed = (self.basis, self.is_placed) != (basis, is_placed);
+        (self.basis, self.is_placed) = (basis, is_placed);
+        self.is_stale |= is_changed;
+        is_changed && !self.is_tracking()
+    }
+
+    /// Takes the view's changes, and returns the resulting plan.
+    pub(super) fn plan(
+        &mut self,
+        v: &Volume,
+        m: &LargeFileChanges,
+        tags: &NodeTags,
+    ) -> VolumeResult<KeepPlan> {
+        let mut out = KeepPlan::default();
+        // Without rules every file is wanted, so paths need no tracking.
+        if self.wants_all() && self.files.is_empty() {
+            out.wanted = m.added.iter().map(|m| (m.head, m.replaces)).collect();
+            return Ok(out);
+        }
+        let over: HashMap<Oid, Option<Oid>> =
+            m.added.iter().map(|m| (m.head, m.replaces)).collect();
+        let mut changed: BTreeSet<Oid> = over.keys().copied().collect();
+        let mut ids: BTreeSet<FileId> = BTreeSet::new();
+        for (id, heads) in &m.files {
+            // The file no longer holds on to deleted or replaced versions.
+            let before = self.files.remove(id).unwrap_or_default();
+            let is_base = |head: &&Oid| !heads.contains(head) && v.is_retained(head);
+            let base = before.heads.iter().find(is_base).copied();
+            changed.extend(before.heads);
+            if !heads.is_empty() {
+                let file = TrackedFile {
+                    heads: heads.clone(),
+                    previous: base.or(before.previous),
+                    ..TrackedFile::default()
+                };
+                self.files.insert(*id, file);
+                ids.insert(*id);
+            }
+        }
+        // Changed rules, tags or directory paths can affect any file.
+        if std::mem::take(&mut self.is_stale) || m.paths_changed {
+            ids.extend(self.files.keys());
+        }
+        let (tags, view) = (tags.own(), v.view());
+        let mut places = ViewPathResolver::new(v, &view);
+        for id in ids {
+            self.evaluate_file(id, &tags, &mut places)?;
+            changed.extend(self.files.get(&id).into_iter().flat_map(|it| &it.heads));
+        }
+        if changed.is_empty() {
+            return Ok(out);
+        }
+        if self.is_placed {
+            self.items = Arc::new(self.items_under(v, self.basis.number));
+            out.has_new_items = true;
+        }
+        let (wanted, shown) = (self.wanted(), self.visible());
+        for head in changed {
+            if wanted.contains(&head) {
+                out.wanted.push((head, over.get(&head).copied().flatten()));
+            } else if !self.arriving.contains(&head)
+                && (!self.keeps_old_versions() || shown.contains(&head))
+            {
+                out.unwanted.push(head);
+            }
+        }
+        Ok(out)
     }
 
     /// Applies the rules to one file.
@@ -207,203 +288,5 @@ impl KeepState {
             file.is_wanted = file.rule.stance == KeepStance::Keeps;
         }
         Ok(())
-    }
-}
-
-/// The file versions to retain and to drop after a scan.
-#[derive(Debug, Default)]
-pub(crate) struct KeepPlan {
-    /// Wanted versions, paired with the previous version.
-    pub(crate) wanted: Vec<(Oid, Option<Oid>)>,
-    /// Not wanted.
-    pub(crate) unwanted: Vec<Oid>,
-}
-
-impl KeepService {
-    /// Returns a volume's retention state. The first call reads from disk.
-    pub(crate) fn keep_state(&self, v: &Volume) -> VolumeResult<Arc<Mutex<KeepState>>> {
-        let mut all = lock(&self.state.volumes);
-        if let Some(d) = all.get(v.name()) {
-            return Ok(d.clone());
-        }
-        let state = KeepState {
-            rules: PinRules::open(&v.dir().join("pins"))?,
-            basis: self.keep_basis(v.name()),
-            ..KeepState::default()
-        };
-        let state = Arc::new(Mutex::new(state));
-        all.insert(v.name().clone(), state.clone());
-        Ok(state)
-    }
-
-    /// Adopts the current settings. Returns whether the scan must visit every file, because files
-    /// were not tracked before. `needs_items` starts the tracking without a number for the cell.
-    pub(crate) fn update_keep_basis(&self, v: &Volume, needs_items: bool) -> VolumeResult<bool> {
-        let (state, basis) = (self.keep_state(v)?, self.keep_basis(v.name()));
-        let mut state = lock(&state);
-        let is_placed = state.is_placed || needs_items || basis.number != CopyNumber::All;
-        let is_changed = (state.basis, state.is_placed) != (basis, is_placed);
-        (state.basis, state.is_placed) = (basis, is_placed);
-        state.is_stale |= is_changed;
-        Ok(is_changed && state.files.is_empty())
-    }
-
-    /// Pins a path (`Some(true)`), excludes the path (`Some(false)`) or removes the rule (`None`).
-    /// Blocking.
-    pub(crate) fn set_pin_rule(
-        &self,
-        v: &Arc<Volume>,
-        path: &[u8],
-        kept: Option<bool>,
-    ) -> VolumeResult<()> {
-        let state = self.keep_state(v)?;
-        {
-            let mut state = lock(&state);
-            state.rules.set(path, kept)?;
-            state.is_stale = true;
-            if state.files.is_empty() {
-                v.reset_large_file_changes();
-            }
-        }
-        self.scan_now(v)
-    }
-
-    /// Re-evaluates every volume after the node's tags have changed. Blocking.
-    pub(crate) fn rescan_all(&self) -> VolumeResult<()> {
-        for v in self.volumes.all() {
-            lock(&*self.keep_state(&v)?).is_stale = true;
-            self.scan_now(&v)?;
-        }
-        Ok(())
-    }
-
-    /// Updates the retention state with the view's changes and returns the resulting plan.
-    pub(crate) fn plan_keeping(&self, v: &Volume, m: &LargeFileChanges) -> VolumeResult<KeepPlan> {
-        let state = self.keep_state(v)?;
-        let mut state = lock(&state);
-        let mut out = KeepPlan::default();
-        // Without rules every file is wanted, so paths need no tracking.
-        if state.wants_all() && state.files.is_empty() {
-            out.wanted = m.added.iter().map(|m| (m.head, m.replaces)).collect();
-            return Ok(out);
-        }
-        let over: HashMap<Oid, Option<Oid>> =
-            m.added.iter().map(|m| (m.head, m.replaces)).collect();
-        let mut changed: BTreeSet<Oid> = over.keys().copied().collect();
-        let mut ids: BTreeSet<FileId> = BTreeSet::new();
-        for (id, heads) in &m.files {
-            // The file no longer holds on to deleted or replaced versions.
-            let before = state.files.remove(id).unwrap_or_default();
-            let is_base = |head: &&Oid| !heads.contains(head) && v.is_retained(head);
-            let previous = before
-                .heads
-                .iter()
-                .find(is_base)
-                .copied()
-                .or(before.previous);
-            changed.extend(before.heads);
-            if !heads.is_empty() {
-                let heads = heads.clone();
-                state.files.insert(
-                    *id,
-                    TrackedFile {
-                        heads,
-                        previous,
-                        ..TrackedFile::default()
-                    },
-                );
-                ids.insert(*id);
-            }
-        }
-        // Changed rules, tags or directory paths can affect any file.
-        if std::mem::take(&mut state.is_stale) || m.paths_changed {
-            ids.extend(state.files.keys());
-        }
-        let (tags, view) = (self.roles.tags.own(), v.view());
-        let mut places = ViewPathResolver::new(v, &view);
-        for id in ids {
-            state.evaluate_file(id, &tags, &mut places)?;
-            changed.extend(state.files.get(&id).into_iter().flat_map(|it| &it.heads));
-        }
-        if changed.is_empty() {
-            return Ok(out);
-        }
-        if state.is_placed {
-            state.items = Arc::new(state.items_under(v, state.basis.number));
-            if state.items.values().any(|item| item.copies.is_some()) {
-                self.passes.activate();
-            }
-            self.passes.request_pass();
-        }
-        let (wanted, shown) = (state.wanted(), state.visible());
-        for head in changed {
-            if wanted.contains(&head) {
-                out.wanted.push((head, over.get(&head).copied().flatten()));
-            } else if !state.arriving.contains(&head)
-                && (!state.keeps_old_versions() || shown.contains(&head))
-            {
-                out.unwanted.push(head);
-            }
-        }
-        Ok(out)
-    }
-
-    /// Returns the rule for a file that is or was large, and its current version if it is still large.
-    /// A deleted file is judged by its last path.
-    pub(crate) fn rule_of_file(
-        &self,
-        v: &Volume,
-        id: FileId,
-        deleted: Option<&DeletedFile>,
-        places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<(FileRule, Option<Oid>)> {
-        let basis = {
-            let state = self.keep_state(v)?;
-            let state = lock(&state);
-            if let Some(file) = state.files.get(&id) {
-                return Ok((file.rule.clone(), file.heads.first().copied()));
-            }
-            state.basis
-        };
-        let (number, path) = match (places.path(id)?, deleted) {
-            (Some(path), _) => (places.copy_number(id, &path)?.0, path.to_vec()),
-            (None, Some(DeletedFile { path, number, .. })) => {
-                (places.copy_number_at(path, *number)?, path.clone())
-            }
-            (None, None) => return Ok((FileRule::without_path(basis), None)),
-        };
-        let verdict = self.evaluate_keep_rules(v, &path, places)?;
-        let tags = places.attribute(&path, "keep")?;
-        Ok((FileRule::new(basis, &verdict, number, tags), None))
-    }
-
-    /// Returns whether this node's own rules keep the file at `path`, and the reason. The answer
-    /// ignores the layout.
-    pub(crate) fn evaluate_keep_rules(
-        &self,
-        v: &Volume,
-        path: &[u8],
-        places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<(bool, KeepRuleReason)> {
-        let state = self.keep_state(v)?;
-        let tags = self.roles.tags.own();
-        let state = lock(&state);
-        state.rules.evaluate(state.basis.keep, &tags, path, places)
-    }
-
-    pub(crate) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {
-        let is_draining = self.roles.is_going();
-        KeepBasis {
-            keep: match self.options.keep {
-                _ if is_draining => KeepPolicy::None,
-                KeepPolicy::None => KeepPolicy::None,
-                _ if !self.roles.hosts_volume(self.members.id(), volume) => KeepPolicy::Pinned,
-                // A read-only member gets no share, and would otherwise keep nothing.
-                KeepPolicy::Share if self.members.is_read_only => KeepPolicy::All,
-                keep => keep,
-            },
-            number: self.roles.cell_copies(),
-            is_draining,
-        }
     }
 }

@@ -9,11 +9,9 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
-use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::history_tip;
 use crate::model::record::model::FileKind;
-use crate::network::peers::limit_silence;
 use crate::services::blocking::Blocking;
 use crate::services::copies::commands::{LayoutChange, PlannedNode};
 use crate::services::copies::reports::{LayoutReport, SlotReport};
@@ -32,24 +30,15 @@ fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) 
         settings.extend(["weight", "zone"].map(|field| (node_setting(field, node), None)));
     }
     if let Some(is_draining) = change.draining {
-        settings.insert(
-            node_setting("draining", node),
-            drain_mark.filter(|_| is_draining),
-        );
+        let mark = drain_mark.filter(|_| is_draining);
+        settings.insert(node_setting("draining", node), mark);
     }
+    let text = |number: Option<u64>| number.map(|it| it.to_string());
+    let copies = change.copies.map(|it| it.to_string());
     let values = [
-        (
-            COPIES_SETTING.to_owned(),
-            change.copies.map(|it| it.to_string()),
-        ),
-        (
-            HEAL_AFTER_SETTING.to_owned(),
-            change.heal_after.map(|it| it.to_string()),
-        ),
-        (
-            node_setting("weight", node),
-            change.weight.map(|it| it.to_string()),
-        ),
+        (COPIES_SETTING.to_owned(), copies),
+        (HEAL_AFTER_SETTING.to_owned(), text(change.heal_after)),
+        (node_setting("weight", node), text(change.weight)),
         (node_setting("zone", node), change.zone.clone()),
     ];
     settings.extend(values.into_iter().filter(|(_, value)| value.is_some()));
@@ -63,16 +52,13 @@ fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
     let is_trial = nodes.len() > 1 && nodes.iter().all(|it| it.machine == nodes[0].machine);
     for (number, node) in (1..).zip(planned) {
         let name = format!("(new {number})");
+        let machine = if is_trial { &nodes[0].machine } else { &name }.clone();
         nodes.push(LayoutNode {
             id: NodeId(blake3::hash(name.as_bytes()).into()),
             role: StorageRole::Share,
             weight: node.weight,
             zone: node.zone.clone(),
-            machine: if is_trial {
-                nodes[0].machine.clone()
-            } else {
-                name.clone()
-            },
+            machine,
             tags: Vec::new(),
             is_draining: false,
         });
@@ -95,15 +81,6 @@ fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
 }
 
 impl PlacementService {
-    /// Reads the members' latest claims without waiting for gossip.
-    pub(crate) async fn refresh_claims(self: &Arc<Self>) {
-        if self.passes.is_active() {
-            let both =
-                futures::future::join(self.read_member_claims(true), self.passes.await_pass());
-            let _stale_otherwise = limit_silence(timeouts::PROMPT_ANSWER, both).await;
-        }
-    }
-
     /// Starts or ends a drain of this node. Refuses a drain if too few nodes would remain.
     pub(crate) async fn set_own_drain(self: &Arc<Self>, is_draining: bool) -> CommandResult<()> {
         let change = LayoutChange {
@@ -119,36 +96,27 @@ impl PlacementService {
         is_plan: bool,
     ) -> CommandResult<LayoutReport> {
         let peers = self.members.require_peers()?;
-        let subject = change
-            .node
-            .as_ref()
-            .map_or_else(|| Ok(self.members.id()), |name| find_member(peers, name))?;
+        let subject = match &change.node {
+            Some(name) => find_member(peers, name)?,
+            None => self.members.id(),
+        };
         let name = self.members.name_of(subject);
+        let refuse = |why, hint| Err(CommandError::failed(format!("{name} {why}")).hint(hint));
         if !peers.is_member(subject) {
-            return Err(
-                CommandError::failed(format!("{name} is not a member of the cell"))
-                    .hint("cellfs members"),
-            );
+            return refuse("is not a member of the cell", "cellfs members");
         }
         let is_about_node =
             change.weight.is_some() || change.zone.is_some() || change.draining == Some(true);
         if is_about_node && !peers.may_write(subject) {
-            return Err(CommandError::failed(format!(
-                "{name} is a read-only member, which has no share"
-            ))
-            .hint("cellfs layout"));
+            return refuse("is a read-only member, which has no share", "cellfs layout");
         }
         if is_about_node && self.roles.predates_layouts(subject) {
-            return Err(
-                CommandError::failed(format!("{name} runs a release without layouts"))
-                    .hint("upgrade it, then run on it: cellfs restart"),
-            );
+            let hint = "upgrade it, then run on it: cellfs restart";
+            return refuse("runs a release without layouts", hint);
         }
         self.refresh_claims().await;
-        let (settings, mut unreached) = (
-            settings_of(&change, subject, self.roles.drain_mark(subject)),
-            Vec::new(),
-        );
+        let settings = settings_of(&change, subject, self.roles.drain_mark(subject));
+        let mut unreached = Vec::new();
         if !is_plan && !settings.is_empty() {
             self.members.refuse_if_read_only()?;
             if change.draining == Some(true) {
@@ -157,15 +125,10 @@ impl PlacementService {
                     .await?;
             }
             for (key, value) in &settings {
-                unreached = self
-                    .settings
-                    .set(key, value.clone().map(String::into_bytes))
-                    .await?;
+                let value = value.clone().map(String::into_bytes);
+                unreached = self.settings.set(key, value).await?;
             }
-            if change
-                .copies
-                .is_some_and(|number| number != CopyNumber::All)
-            {
+            if change.copies.is_some_and(|it| it != CopyNumber::All) {
                 self.passes.activate();
             }
             self.refresh_claims().await;
@@ -173,7 +136,7 @@ impl PlacementService {
         self.blocking(move |this| {
             let mut cell = this.cell_snapshot_after(&settings)?;
             add_planned_nodes(&mut cell, if is_plan { &change.add } else { &[] });
-            let tally = this.tally_content(&cell).map_err(CommandError::failed)?;
+            let tally = this.tally_content(&cell)?;
             let mut status = cell.summarize(&tally);
             if !is_plan {
                 this.describe_progress(&mut status, &tally.nodes[cell.own]);
@@ -193,76 +156,54 @@ impl PlacementService {
     /// Refuses a drain that could not finish. Blocking.
     fn check_drain(&self, settings: &SettingChanges, node: NodeId) -> CommandResult<()> {
         let cell = self.cell_snapshot_after(settings)?;
-        let after = self.tally_content(&cell).map_err(CommandError::failed)?;
+        let after = self.tally_content(&cell)?;
         let mut loads = cell.layout.nodes().iter().zip(&after.nodes);
         let holds_copies = loads.any(|(it, load)| it.id == node && load.held.files > 0);
         let files = match (after.current.unplaceable.files, after.old.unplaceable.files) {
-            (0, 0) => None,
-            (0, count) => Some(format_count(count, "old version", "old versions")),
-            (count, _) => Some(format_count(count, "file", "files")),
+            _ if !holds_copies => return Ok(()),
+            (0, 0) => return Ok(()),
+            (0, count) => format_count(count, "old version", "old versions"),
+            (count, _) => format_count(count, "file", "files"),
         };
-        if let Some(files) = files.filter(|_| holds_copies) {
-            let name = self.members.name_of(node);
-            return Err(CommandError::failed(format!(
-                "without {name}, too few nodes remain for the copies of {files}"
-            ))
-            .hint("add a node first, or lower the number with `cellfs replicas N`"));
-        }
-        Ok(())
+        let name = self.members.name_of(node);
+        let what = format!("without {name}, too few nodes remain for the copies of {files}");
+        let hint = "add a node first, or lower the number with `cellfs replicas N`";
+        Err(CommandError::failed(what).hint(hint))
     }
 
     /// Returns the manifest head of the large file at a path. Blocking.
     pub(crate) fn large_file_at(&self, volume: &Volume, path: &VolumePath) -> Option<Oid> {
         let view = volume.view();
-        let snapshot = self
-            .volumes
-            .history(volume)
-            .current_snapshot(&history_tip(&view));
+        let tip = history_tip(&view);
+        let snapshot = self.volumes.history(volume).current_snapshot(&tip);
         let entry = snapshot.find(path).ok()??;
         (entry.kind == FileKind::Large).then_some(entry.blob)
     }
 
     pub(crate) fn slot_of_path(&self, request: &PathRequest) -> CommandResult<SlotReport> {
         let volume = self.volumes.require(request.volume.clone())?;
-        volume.flush_held().map_err(CommandError::failed)?;
+        volume.flush_held()?;
         let head = self.large_file_at(&volume, &request.path);
-        self.keep
-            .scan_with_items(&volume, true)
-            .map_err(CommandError::failed)?;
-        let item = head
-            .map(|head| self.keep.item_by_head(&volume, &head))
-            .transpose();
-        let item = item
-            .map_err(CommandError::failed)?
-            .flatten()
-            .ok_or_else(|| {
-                CommandError::failed(format!("there is no large file at /{}", request.path))
-                    .hint("small files are on every node; `cellfs where DIR` lists the large ones")
-            })?;
+        self.keep.scan_with_items(&volume, true)?;
+        let item = head.map(|head| self.keep.item_by_head(&volume, &head));
+        let item = item.transpose()?.flatten().ok_or_else(|| {
+            CommandError::failed(format!("there is no large file at /{}", request.path))
+                .hint("small files are on every node; `cellfs where DIR` lists the large ones")
+        })?;
         self.slot_report(&volume, &item)
     }
 
     pub(crate) fn slot_of_id(&self, query: &ObjectQuery) -> CommandResult<SlotReport> {
         let volume = self.volumes.require(query.volume.clone())?;
         let Cid::File(sha256) = query.id else {
-            return Err(CommandError::failed(
-                "a git object has no slot: it is on every node of its volume",
-            ));
+            let what = "a git object has no slot: it is on every node of its volume";
+            return Err(CommandError::failed(what));
         };
-        self.keep
-            .scan_with_items(&volume, true)
-            .map_err(CommandError::failed)?;
-        let item = self
-            .keep
-            .item_by_sha256(&volume, sha256)
-            .map_err(CommandError::failed)?;
-        let item = item.ok_or_else(|| {
-            CommandError::failed(format!(
-                "volume {} has no object or current large file {}",
-                volume.name(),
-                query.id
-            ))
-            .hint("cellfs object list")
+        self.keep.scan_with_items(&volume, true)?;
+        let item = self.keep.item_by_sha256(&volume, sha256)?.ok_or_else(|| {
+            let (name, id) = (volume.name(), query.id);
+            let what = format!("volume {name} has no object or current large file {id}");
+            CommandError::failed(what).hint("cellfs object list")
         })?;
         self.slot_report(&volume, &item)
     }

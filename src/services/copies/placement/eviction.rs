@@ -1,21 +1,28 @@
-//! Evicts unwanted large files. A file is marked as cached once peers promise to retain the file.
-//! When the cache is too large, the least recently used files are deleted.
+//! Gives away the copies that this node is not to keep, and shrinks the cache. A file is marked as
+//! cached once peers promise to retain the file. When the cache is too large, the least recently
+//! used files are deleted.
 //!
 //! Invariants: a file is marked as cached only if the promise machine allows the drop, or if the
-//! local copy was never complete. Only cached content is deleted. Tasks: a single task, working on
-//! blocking threads.
+//! local copy was never complete. Only cached content is deleted. Tasks: one job for the files that
+//! the node's own rules reject, and one for the surplus copies that the passes find.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::PlacementService;
+use futures::future::join_all;
+use tokio::sync::Notify;
+
+use crate::base::config::NodeOptions;
 use crate::base::id::Oid;
 use crate::base::jobs;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::blocking::Blocking;
-use crate::services::copies::promises::DropCopyError;
+use crate::services::copies::keep::KeepService;
+use crate::services::copies::pass_trigger::PassTrigger;
+use crate::services::copies::promises::{DropTerms, PromiseService};
+use crate::services::volumes::VolumeService;
 use crate::storage::chunk::Sha256;
 use crate::volume::evict::KnownFilesFn;
 use crate::volume::{Volume, VolumeResult};
@@ -30,79 +37,99 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// Lower and upper bound of the free-space target, which is 5 % of the disk.
 const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
 
-/// Runs eviction passes until the node stops.
-pub(crate) async fn run(service: Arc<PlacementService>) {
-    loop {
-        tokio::select! {
+/// The drops that run at once, on an idle node and while people work. Each has peers read a file.
+const DROPS_AT_ONCE: [usize; 2] = [16, 2];
 
-            () = service.keep.state.eviction_needed.notified() => {}
-            () = tokio::time::sleep(PASS_INTERVAL) => {}
-        }
-        for v in service.volumes.all() {
-            jobs::round(evict_unwanted(&service, &v)).await;
-        }
+/// Dropped content is deleted in batches, because each deletion looks at all manifests.
+const DELETED_AT_ONCE: usize = 256;
+
+/// Drops copies and deletes cached content.
+pub(crate) struct EvictionService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promises: Arc<PromiseService>,
+    pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) surplus: SurplusQueue,
+}
+
+/// The surplus copies of the latest pass that no drop has taken yet.
+#[derive(Debug, Default)]
+pub(crate) struct SurplusQueue {
+    copies: Mutex<Vec<SurplusCopy>>,
+    found: Notify,
+}
+
+impl SurplusQueue {
+    pub(super) fn replace(&self, copies: Vec<SurplusCopy>) {
+        *lock(&self.copies) = copies;
+        self.found.notify_one();
     }
 }
 
-async fn evict_unwanted(service: &Arc<PlacementService>, v: &Arc<Volume>) {
-    let volume = v.clone();
-    let surplus = service
-        .blocking(move |service| {
-            service
-                .surplus_copies(&volume)
-                .map_err(CommandError::failed)
-        })
-        .await;
-    match surplus {
-        Ok(surplus) => {
-            for some in surplus.chunks(CONCURRENT_DROPS) {
-                let asked = some
-                    .iter()
-                    .map(|head| service.promises.drop_copy(v, *head, None));
-                let done = futures::future::join_all(asked).await;
-                let (dropped, refused) = partition_by_outcome(some, &done);
-                service.schedule_drop_retry(v, &refused);
-                let volume = v.clone();
-                let work = move |service: &Arc<PlacementService>| {
-                    let gone = service.free_packs(&volume, dropped);
-                    gone.map_err(CommandError::failed)
-                };
-                if let Err(e) = service.blocking(work).await {
-                    jobs::note_error(
-                        format!(
-                            "volume {}: cannot delete the content of dropped files",
-                            v.name()
-                        ),
-                        e,
-                    );
+/// A copy that this node is to drop.
+#[derive(Debug)]
+pub(super) struct SurplusCopy {
+    pub(super) volume: Arc<Volume>,
+    pub(super) head: Oid,
+    pub(super) terms: DropTerms,
+    /// Whether the content stays in the cache after the drop.
+    pub(super) stays_cached: bool,
+}
+
+impl EvictionService {
+    /// The job that drops unwanted files without a number of copies, and shrinks the cache.
+    pub(super) async fn run_evictions(self: Arc<Self>) {
+        loop {
+            let needed = self.keep.state.eviction_needed.notified();
+            let _woken = tokio::time::timeout(PASS_INTERVAL, needed).await;
+            for v in self.volumes.all() {
+                jobs::round(self.evict_unwanted(&v)).await;
+            }
+        }
+    }
+
+    async fn evict_unwanted(self: &Arc<Self>, v: &Arc<Volume>) {
+        let note = |what, error: CommandError| {
+            jobs::note_error(format!("volume {}: cannot {what}", v.name()), error);
+        };
+        let volume = v.clone();
+        let unwanted = self.blocking(move |this| Ok(this.list_unwanted(&volume)?));
+        let unwanted = unwanted.await.map_err(|e| note("list unwanted files", e));
+        for some in unwanted.unwrap_or_default().chunks(CONCURRENT_DROPS) {
+            let (dropped, refused) = self.drop_each(v, some).await;
+            refused.keys().for_each(|head| self.back_off(v, *head));
+            let volume = v.clone();
+            let freed = self.blocking(move |this| Ok(this.free_packs(&volume, dropped)?));
+            if let Err(error) = freed.await {
+                note("delete the content of dropped files", error);
+            }
+        }
+        let volume = v.clone();
+        let freed = self.blocking(move |this| Ok(this.free_cache(&volume, 0)?));
+        if let Err(error) = freed.await {
+            note("shrink the cache", error);
+        }
+    }
+
+    /// Returns the files that are dropped, and the reason for each of the others.
+    async fn drop_each(&self, v: &Arc<Volume>, heads: &[Oid]) -> (Vec<Oid>, HashMap<Oid, String>) {
+        let (mut dropped, mut refused) = (Vec::new(), HashMap::new());
+        let drop_copy = |head: &Oid| self.promises.drop_copy(v, *head, None);
+        for some in heads.chunks(CONCURRENT_DROPS) {
+            for (head, outcome) in some.iter().zip(join_all(some.iter().map(drop_copy)).await) {
+                match outcome {
+                    Ok(()) => dropped.push(*head),
+                    Err(why) => drop(refused.insert(*head, why.0)),
                 }
             }
         }
-        Err(e) => jobs::note_error(
-            format!("volume {}: cannot list unwanted files", v.name()),
-            e,
-        ),
+        (dropped, refused)
     }
-    let volume = v.clone();
-    let freed = service
-        .blocking(move |service| service.free_cache(&volume, 0).map_err(CommandError::failed))
-        .await;
-    if let Err(e) = freed {
-        jobs::note_error(format!("volume {}: cannot shrink the cache", v.name()), e);
-    }
-}
 
-/// Splits the files into dropped and still retained.
-fn partition_by_outcome(all: &[Oid], done: &[Result<(), DropCopyError>]) -> (Vec<Oid>, Vec<Oid>) {
-    let (dropped, refused): (Vec<_>, Vec<_>) = all.iter().zip(done).partition(|(_, d)| d.is_ok());
-    let heads = |of: Vec<(&Oid, _)>| of.into_iter().map(|(head, _)| *head).collect();
-    (heads(dropped), heads(refused))
-}
-
-impl PlacementService {
     /// Returns the retained files that are no longer wanted and have no number of copies. Marks
     /// unwanted files that were never complete as cached.
-    fn surplus_copies(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
+    fn list_unwanted(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
         let state = self.keep.keep_state(v)?;
         // A number of copies must be known before a file counts as surplus.
         self.keep.scan_now(v)?;
@@ -116,7 +143,7 @@ impl PlacementService {
         };
         let mut all = shown;
         if !keeps_old_versions {
-            all.extend((self.known_files(v)?)());
+            all.extend((known_files(&self.volumes, v)?)());
             all.extend(v.retained_files());
         }
         let mut out = Vec::new();
@@ -126,10 +153,9 @@ impl PlacementService {
                 lock(&state).drop_retries.remove(&head);
                 continue;
             }
-            let is_placed = self
-                .keep
-                .item_by_head(v, &head)
-                .is_ok_and(|it| it.is_some_and(|it| it.copies.is_some()));
+            // A pass decides about content with a number, and knows which nodes to ask.
+            let item = self.keep.item_by_head(v, &head).ok().flatten();
+            let is_placed = item.is_some_and(|it| it.copies.is_some());
             if is_placed || lock(&state).is_backing_off(&head) {
                 continue;
             }
@@ -144,56 +170,34 @@ impl PlacementService {
         Ok(out)
     }
 
-    pub(crate) fn schedule_drop_retry(&self, v: &Volume, heads: &[Oid]) {
+    /// Delays the next attempt to drop a file.
+    fn back_off(&self, v: &Volume, head: Oid) {
         let Ok(state) = self.keep.keep_state(v) else {
             return;
         };
-        let mut state = lock(&state);
-        for head in heads {
-            let (_, tries) = state
-                .drop_retries
-                .get(head)
-                .copied()
-                .unwrap_or_else(|| (Instant::now(), 0));
-            // Add jitter: nodes retrying at the same moment would refuse each other again.
-            let mut random = [0; 2];
-            let _fixed_without = getrandom::fill(&mut random);
-            let jitter = 0.5 + f64::from(u16::from_le_bytes(random)) / 65_536.0;
-            let wait = RETRY_DELAY
-                .saturating_mul(1 << tries.min(16))
-                .min(RETRY_DELAY_MAX);
-            let until = Instant::now() + wait.mul_f64(jitter);
-            state.drop_retries.insert(*head, (until, tries + 1));
-        }
-    }
-
-    /// Returns a function listing the manifest heads of the volume's known large files.
-    pub(crate) fn known_files(&self, v: &Arc<Volume>) -> VolumeResult<KnownFilesFn> {
-        let index = self
-            .volumes
-            .large_file_index(v)
-            .map_err(std::io::Error::other)?;
-        Ok(Arc::new(move || index.head_ids()))
+        let retries = &mut lock(&state).drop_retries;
+        let failures = retries.get(&head).map_or(0, |(_, count)| *count);
+        let delay = retry_delay(failures, getrandom::u32().unwrap_or(0));
+        retries.insert(head, (Instant::now() + delay, failures + 1));
     }
 
     /// Shrinks the cache to the limit, and by at least `needed` bytes. Returns the bytes freed.
-    pub(crate) fn free_cache(&self, v: &Arc<Volume>, needed: u64) -> VolumeResult<u64> {
+    pub(super) fn free_cache(&self, v: &Arc<Volume>, needed: u64) -> VolumeResult<u64> {
         let shortfall = free_space_shortfall(v)?.max(needed);
         if self.options.cache_bytes.is_none() && shortfall == 0 {
             return Ok(0);
         }
-        let cached_files: HashSet<Oid> = v.cached_only_files().into_iter().collect();
-        if cached_files.is_empty() {
-            return Ok(0);
-        }
         let mut named: HashMap<Sha256, Oid> = HashMap::new();
-        for head in cached_files {
+        for head in v.cached_only_files() {
             match v.manifest_head(&head) {
-                Ok(h) => drop(named.insert(h.sha256, head)),
-                Err(e) => {
-                    tracing::debug!(%head, error = %e, "cannot read the manifest of a cached file");
+                Ok(manifest) => drop(named.insert(manifest.sha256, head)),
+                Err(error) => {
+                    tracing::debug!(%head, %error, "cannot read the manifest of a cached file");
                 }
             }
+        }
+        if named.is_empty() {
+            return Ok(0);
         }
         let mut by_use: BTreeMap<(SystemTime, Sha256), (Oid, u64)> = BTreeMap::new();
         for c in v.chunks()?.containers() {
@@ -202,13 +206,10 @@ impl PlacementService {
             }
         }
         let cached: u64 = by_use.values().map(|(_, bytes)| *bytes).sum();
-        let excess = match self.options.cache_bytes {
-            Some(most) => cached.saturating_sub(most),
-            None => 0,
-        };
-        let excess = excess.max(shortfall);
+        let limit = self.options.cache_bytes.unwrap_or(u64::MAX);
+        let excess = cached.saturating_sub(limit).max(shortfall);
         let mut freed = 0;
-        let known = self.known_files(v)?;
+        let known = known_files(&self.volumes, v)?;
         let mut oldest = by_use.into_values().peekable();
         // Each eviction reads all manifests, so files go in batches. Open files stay.
         while freed < excess && oldest.peek().is_some() {
@@ -228,7 +229,7 @@ impl PlacementService {
 
     /// Deletes dropped files without a container right away. Chunks in packs have no access time to
     /// order eviction by.
-    pub(crate) fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
+    fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
         dropped.retain(|head| match v.manifest_head(head) {
@@ -239,42 +240,108 @@ impl PlacementService {
             }
         });
         if !dropped.is_empty() {
-            v.evict(dropped, &self.known_files(v)?)?;
+            v.evict(dropped, &known_files(&self.volumes, v)?)?;
         }
         fault
     }
 
     /// Drops and deletes local copies once enough peers have promised to retain the files. Returns
     /// the reason for every file not dropped.
-    pub(crate) async fn drop_files(
-        self: &Arc<Self>,
+    pub(super) async fn drop_files(
+        &self,
         v: &Arc<Volume>,
-        heads: Vec<Oid>,
+        mut heads: Vec<Oid>,
     ) -> CommandResult<HashMap<Oid, String>> {
-        let mut refused = HashMap::new();
-        for some in heads.chunks(CONCURRENT_DROPS) {
-            let retained = some.iter().filter(|h| !v.is_cached_only(h));
-            let asked = retained
-                .map(|head| async move { (*head, self.promises.drop_copy(v, *head, None).await) });
-            for (head, done) in futures::future::join_all(asked).await {
-                if let Err(why) = done {
-                    refused.insert(head, why.0);
-                }
+        let uncached: Vec<Oid> = heads.extract_if(.., |it| !v.is_cached_only(it)).collect();
+        let (dropped, mut refused) = self.drop_each(v, &uncached).await;
+        heads.extend(dropped);
+        let (volume, cached) = (v.clone(), heads.clone());
+        let gone = self
+            .volumes
+            .blocking(move |it| Ok(volume.evict(cached, &known_files(it, &volume)?)?));
+        let gone: HashSet<Oid> = gone.await?.into_iter().collect();
+        let open = heads.into_iter().filter(|it| !gone.contains(it));
+        refused.extend(open.map(|it| (it, "a program has it open".to_owned())));
+        Ok(refused)
+    }
+
+    /// The job that drops the surplus copies that the passes find.
+    pub(super) async fn run_drops(self: Arc<Self>) {
+        loop {
+            self.surplus.found.notified().await;
+            jobs::try_round("cannot drop surplus copies", self.drop_surplus()).await;
+        }
+    }
+
+    /// Takes some surplus copies of one volume from the latest pass. Blocking.
+    fn take_surplus(&self) -> VolumeResult<Vec<SurplusCopy>> {
+        let count = DROPS_AT_ONCE[usize::from(self.passes.is_busy())];
+        let mut taken: Vec<SurplusCopy> = Vec::new();
+        while taken.len() < count {
+            let is_alike = |it: &mut SurplusCopy| {
+                (taken.first()).is_none_or(|first| Arc::ptr_eq(&first.volume, &it.volume))
+            };
+            let Some(copy) = lock(&self.surplus.copies).pop_if(is_alike) else {
+                break;
+            };
+            let (head, state) = (&copy.head, self.keep.keep_state(&copy.volume)?);
+            let state = lock(&state);
+            // A pin or a removed number may be newer than the pass.
+            let is_surplus = !state.is_beyond_layout(head) && copy.volume.is_retained(head);
+            if is_surplus && !state.is_backing_off(head) {
+                taken.push(copy);
             }
         }
-        let dropped: Vec<Oid> = heads
-            .into_iter()
-            .filter(|h| !refused.contains_key(h))
-            .collect();
-        let (volume, all) = (v.clone(), dropped.clone());
-        let gone = self.blocking(move |this| {
-            let known = this.known_files(&volume).map_err(CommandError::failed)?;
-            volume.evict(all, &known).map_err(CommandError::failed)
-        });
-        let gone: HashSet<Oid> = gone.await?.into_iter().collect();
-        let open = dropped.into_iter().filter(|h| !gone.contains(h));
-        refused.extend(open.map(|h| (h, "a program has it open".to_owned())));
-        Ok(refused)
+        Ok(taken)
+    }
+
+    /// Drops surplus copies until none is left.
+    async fn drop_surplus(self: &Arc<Self>) -> CommandResult<()> {
+        let mut dropped: Vec<SurplusCopy> = Vec::new();
+        loop {
+            let batch = self.blocking(|this| Ok(this.take_surplus()?)).await?;
+            let is_last = batch.is_empty();
+            let attempts = batch
+                .iter()
+                .map(|it| (self.promises).drop_copy(&it.volume, it.head, Some(it.terms.clone())));
+            let outcomes = join_all(attempts).await;
+            for (copy, outcome) in batch.into_iter().zip(outcomes) {
+                match outcome {
+                    Ok(()) => dropped.push(copy),
+                    Err(_) => self.back_off(&copy.volume, copy.head),
+                }
+                self.passes.request_pass();
+            }
+            if is_last || dropped.len() >= DELETED_AT_ONCE {
+                let copies = std::mem::take(&mut dropped);
+                let deleted = self.blocking(move |this| Ok(this.delete_dropped(&copies)?));
+                deleted.await?;
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    fn delete_dropped(&self, copies: &[SurplusCopy]) -> VolumeResult<()> {
+        for batch in copies.chunk_by(|a, b| Arc::ptr_eq(&a.volume, &b.volume)) {
+            let volume = &batch[0].volume;
+            let state = self.keep.keep_state(volume)?;
+            let [mut deleted, mut cached] = [Vec::new(), Vec::new()];
+            for copy in batch {
+                lock(&state).drop_retries.remove(&copy.head);
+                match copy.stays_cached {
+                    true => cached.push(copy.head),
+                    false => deleted.push(copy.head),
+                }
+            }
+            self.free_packs(volume, cached)?;
+            volume.evict(deleted, &known_files(&self.volumes, volume)?)?;
+            if self.options.cache_bytes.is_some() {
+                self.keep.state.eviction_needed.notify_one();
+            }
+        }
+        Ok(())
     }
 }
 
@@ -285,4 +352,30 @@ fn free_space_shortfall(v: &Volume) -> VolumeResult<u64> {
     let size = s.f_blocks.saturating_mul(s.f_frsize);
     let target = (size / 20).clamp(least, most);
     Ok(target.saturating_sub(s.f_bavail.saturating_mul(s.f_frsize)))
+}
+
+/// Returns a function listing the manifest heads of the volume's known large files.
+pub(super) fn known_files(volumes: &VolumeService, v: &Arc<Volume>) -> VolumeResult<KnownFilesFn> {
+    let index = volumes.large_file_index(v).map_err(std::io::Error::other)?;
+    Ok(Arc::new(move || index.head_ids()))
+}
+
+/// Returns the pause after a refused drop, given the earlier refusals and a random number.
+fn retry_delay(failures: u32, random: u32) -> Duration {
+    let delay = RETRY_DELAY.saturating_mul(1 << failures.min(16));
+    // Nodes retrying at the same moment would refuse each other again.
+    let jitter = 0.5 + f64::from(random) / f64::from(u32::MAX);
+    delay.min(RETRY_DELAY_MAX).mul_f64(jitter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_double_up_to_a_limit_and_vary_by_half() {
+        let range = |failures| [0, u32::MAX].map(|it| retry_delay(failures, it).as_secs());
+        assert_eq!([0, 1, 2].map(range), [[5, 15], [10, 30], [20, 60]]);
+        assert_eq!(range(u32::MAX), [300, 900]);
+    }
 }

@@ -15,13 +15,13 @@ use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::feed::{FeedCursor, FeedReader};
+use crate::network::peers::limit_silence;
 use crate::network::request::{PeerRequest, RequestKind, RequestTable};
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::contents::ItemKind;
 use crate::services::copies::pass_trigger::CLAIMS_KEY;
-use crate::services::copies::rules::claims::ContentKey;
 use crate::services::copies::rules::claims::{
-    ClaimMap, ClaimPage, CopyClaim, KeepStance, MemberClaims,
+    ClaimMap, ClaimPage, ContentKey, CopyClaim, KeepStance, MemberClaims,
 };
 use crate::services::roles::{FACTS_KEY, tags};
 
@@ -57,10 +57,8 @@ impl FeedReader for ClaimReader<'_> {
 
     fn cursor(&self, peer: NodeId) -> FeedCursor {
         let known = lock(&self.service.state.member_claims);
-        known
-            .get(&peer)
-            .map(MemberClaims::cursor)
-            .unwrap_or_default()
+        let cursor = known.get(&peer).map(MemberClaims::cursor);
+        cursor.unwrap_or_default()
     }
 
     async fn request_page(&self, peer: NodeId, cursor: FeedCursor) -> CommandResult<ClaimPage> {
@@ -93,48 +91,56 @@ impl FeedReader for ClaimReader<'_> {
     }
 }
 
-/// Reads the claims of members whenever they change.
-pub(crate) async fn follow_members(service: Arc<PlacementService>) {
-    let mut has_failed = false;
-    loop {
-        tokio::select! {
-            () = service.passes.claims_changed.notified() => {}
-            () = sleep(RETRY_PAUSE), if has_failed => {}
-        }
-        has_failed = !jobs::round(service.read_member_claims(false)).await;
-    }
-}
-
-/// Asks the members of a release without layouts what they hold, again and again.
-pub(crate) async fn survey_old_members(service: Arc<PlacementService>) {
-    let mut changes = service.settings.watch();
-    // A node that places copies stores its facts, which changes the settings.
-    while !service.passes.is_active() && changes.changed().await.is_ok() {}
-    loop {
-        let began = Instant::now();
-        for peer in service.members.connected() {
-            if service.members.may_write(peer)
-                && service.roles.predates_layouts(peer)
-                && let Err(error) = service.survey_member(peer).await
-            {
-                tracing::debug!(peer = %peer.short(), %error, "cannot survey a member's copies");
-            }
-        }
-        jobs::note_run();
-        sleep(RETRY_PAUSE.max(began.elapsed() * PAUSE_PER_SURVEY)).await;
-    }
-}
-
 impl PlacementService {
+    /// Reads the claims of members whenever they change.
+    pub(super) async fn follow_members(self: Arc<Self>) {
+        let mut has_failed = false;
+        loop {
+            tokio::select! {
+                () = self.passes.claims_changed.notified() => {}
+                () = sleep(RETRY_PAUSE), if has_failed => {}
+            }
+            has_failed = !jobs::round(self.read_member_claims(false)).await;
+        }
+    }
+
+    /// Asks the members of a release without layouts what they hold, again and again.
+    pub(super) async fn survey_old_members(self: Arc<Self>) {
+        let mut changes = self.settings.watch();
+        // A node that places copies stores its facts, which changes the settings.
+        while !self.passes.is_active() && changes.changed().await.is_ok() {}
+        loop {
+            let began = Instant::now();
+            for peer in self.members.connected() {
+                if self.members.may_write(peer)
+                    && self.roles.predates_layouts(peer)
+                    && let Err(error) = self.survey_member(peer).await
+                {
+                    tracing::debug!(peer = %peer.short(), %error, "cannot survey a member's copies");
+                }
+            }
+            jobs::note_run();
+            sleep(RETRY_PAUSE.max(began.elapsed() * PAUSE_PER_SURVEY)).await;
+        }
+    }
+
+    /// Reads the members' latest claims without waiting for gossip.
+    pub(crate) async fn refresh_claims(self: &Arc<Self>) {
+        if self.passes.is_active() {
+            let both =
+                futures::future::join(self.read_member_claims(true), self.passes.await_pass());
+            let _stale_otherwise = limit_silence(timeouts::PROMPT_ANSWER, both).await;
+        }
+    }
+
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, |this, _, ClaimRequest { cursor, waits }| async move {
             if waits {
                 this.passes.await_pass().await;
             }
             let read = move |it: &Arc<Self>| {
-                Ok(lock(&it.state.own_claims)
-                    .as_ref()
-                    .map(|log| log.page_after(cursor)))
+                let log = lock(&it.state.own_claims);
+                Ok(log.as_ref().map(|log| log.page_after(cursor)))
             };
             this.blocking(read).await
         });
@@ -142,24 +148,20 @@ impl PlacementService {
 
     /// Catches up with the connected members whose gossip shows news, or with all that have claims.
     /// Returns whether all of them have answered.
-    pub(crate) async fn read_member_claims(self: &Arc<Self>, asks_all: bool) -> bool {
+    async fn read_member_claims(self: &Arc<Self>, asks_all: bool) -> bool {
         let Some(peers) = self.members.peers() else {
             return false;
         };
         lock(&self.state.member_claims).retain(|node, _| peers.is_member(*node));
-        let reader = ClaimReader {
-            service: self,
-            waits: asks_all,
-        };
-        if !asks_all {
-            return reader
-                .follow(peers.values_of_connected_writers(CLAIMS_KEY))
-                .await;
+        let (service, waits) = (self, asks_all);
+        let reader = ClaimReader { service, waits };
+        if asks_all {
+            let placing = peers.values_of_connected_writers(FACTS_KEY).into_iter();
+            let placing = placing.map(|it| it.0).collect();
+            return reader.catch_up_with_all(placing).await;
         }
-        let placing = peers.values_of_connected_writers(FACTS_KEY).into_iter();
-        reader
-            .catch_up_with_all(placing.map(|it| it.0).collect())
-            .await
+        let ends = peers.values_of_connected_writers(CLAIMS_KEY);
+        reader.follow(ends).await
     }
 
     async fn survey_member(self: &Arc<Self>, peer: NodeId) -> CommandResult<()> {
@@ -168,26 +170,17 @@ impl PlacementService {
         let own_tags = tags::parse(&peers.state_value(peer, tags::KEY).unwrap_or_default());
         let mut claims = ClaimMap::new();
         for volume in self.volumes.all() {
-            let (name, placement) = (
-                volume.name().clone(),
-                self.volume_placement(&cell, volume.name()),
-            );
+            let name = volume.name().clone();
+            let placement = self.volume_placement(&cell, &name);
             let old = self.keep.known_old_versions(&volume);
-            let (files, _) = self
-                .blocking(move |this| {
-                    this.keep
-                        .scanned_items(&volume)
-                        .map_err(CommandError::failed)
-                })
-                .await?;
+            let scanned = self.keep.blocking(move |it| Ok(it.scanned_items(&volume)?));
+            let (files, _) = scanned.await?;
             for item in files.values().chain(&old.items) {
                 let Some(head) = item.head.filter(|_| item.copies.is_some()) else {
                     continue;
                 };
-                let status = self
-                    .promises
-                    .peer_copy_status(peer, &(name.clone(), head))
-                    .await;
+                let file = (name.clone(), head);
+                let status = self.promises.peer_copy_status(peer, &file).await;
                 let status =
                     status.ok_or_else(|| CommandError::failed("the member does not answer"))?;
                 let is_tagged = policy == "tagged"
@@ -197,14 +190,9 @@ impl PlacementService {
                     true => KeepStance::Keeps,
                     false => KeepStance::Neutral,
                 };
-                if status.retained {
-                    claims.insert(
-                        placement.key_of(item),
-                        CopyClaim {
-                            is_held: true,
-                            stance,
-                        },
-                    );
+                let is_held = status.retained;
+                if is_held {
+                    claims.insert(placement.key_of(item), CopyClaim { is_held, stance });
                 }
             }
         }

@@ -4,6 +4,7 @@
 //! all take effect.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use super::PlacementService;
@@ -64,7 +65,16 @@ pub(crate) struct VolumePlacement<'a> {
     volume_hash: [u8; 32],
 }
 
-impl VolumePlacement<'_> {
+impl<'a> VolumePlacement<'a> {
+    /// Applies a snapshot to a volume that all nodes host.
+    pub(super) fn new(cell: &'a CellSnapshot, volume: &VolumeName) -> Self {
+        Self {
+            cell,
+            conditions: cell.conditions.clone(),
+            volume_hash: blake3::hash(volume.as_str().as_bytes()).into(),
+        }
+    }
+
     pub(crate) fn key_of(&self, item: &StoredItem) -> ContentKey {
         ContentKey::new(&self.volume_hash, &item.sha256)
     }
@@ -73,11 +83,14 @@ impl VolumePlacement<'_> {
     pub(crate) fn claims_of(&self, item: &StoredItem) -> Vec<CopyClaim> {
         let key = self.key_of(item);
         let claim = |member: &MemberSnapshot| member.claims.as_ref()?.get(&key).copied();
-        self.cell
-            .members
-            .iter()
-            .map(|it| claim(it).unwrap_or_default())
-            .collect()
+        let members = self.cell.members.iter();
+        members.map(|it| claim(it).unwrap_or_default()).collect()
+    }
+
+    /// Returns whether the node at a position keeps the content that has no number of copies.
+    pub(super) fn keeps_all(&self, at: usize) -> bool {
+        ["all", "share"].contains(&self.cell.members[at].keeps.as_str())
+            && !self.conditions[at].is_excluded
     }
 
     /// Returns the ids of the owners, or `None` for content without a number of copies.
@@ -88,19 +101,33 @@ impl VolumePlacement<'_> {
     }
 }
 
+fn parse_or<T: FromStr>(setting: Option<String>, default: T) -> T {
+    setting.and_then(|it| it.parse().ok()).unwrap_or(default)
+}
+
 impl PlacementService {
+    /// Gossips the node's tags and `--keep` policy.
+    pub(crate) fn publish_tags(&self) -> CommandResult<()> {
+        let peers = self.members.require_peers()?;
+        peers.set_state(tags::KEY, &self.roles.tags.to_gossip())?;
+        self.gossip_own_facts()?;
+        peers.set_state(tags::KEY_KEEPS, &self.roles.shown_keep_policy().to_string())?;
+        self.events.mark_members();
+        Ok(())
+    }
+
     /// Gossips this node's facts.
-    pub(crate) fn gossip_own_facts(&self) -> CommandResult<()> {
+    fn gossip_own_facts(&self) -> CommandResult<()> {
         let (peers, share) = (self.members.require_peers()?, &self.options.share);
         let disk = self.members.measure_disk().map_or(0, |(_, total)| total);
         // Some file systems report a size that varies with their use, which must not move data.
         let earlier = self.roles.facts_of(self.members.id());
-        let steady = earlier
-            .map(|it| it.weight)
-            .filter(|it| it.abs_diff(disk) < disk / 10);
+        let steady = earlier.filter(|it| it.weight.abs_diff(disk) < disk / 10);
         let facts = NodeFacts {
             keep: self.options.keep.to_string(),
-            weight: share.weight.or(steady).unwrap_or(disk),
+            weight: share
+                .weight
+                .unwrap_or_else(|| steady.map_or(disk, |it| it.weight)),
             zone: share.zone.clone(),
             machine: machine_fingerprint().to_owned(),
             tags: self.roles.tags.own().into_iter().collect(),
@@ -124,15 +151,11 @@ impl PlacementService {
         &self,
         changes: &SettingChanges,
     ) -> CommandResult<CellSnapshot> {
-        let setting = |key: &str| {
-            changes
-                .get(key)
-                .cloned()
-                .unwrap_or_else(|| self.roles.setting_text(key))
+        let setting = |key: &str| match changes.get(key) {
+            Some(value) => value.clone(),
+            None => self.roles.setting_text(key),
         };
-        let heal_after_s = setting(HEAL_AFTER_SETTING)
-            .and_then(|it| it.parse().ok())
-            .unwrap_or(HEAL_AFTER_S);
+        let heal_after_s = parse_or(setting(HEAL_AFTER_SETTING), HEAL_AFTER_S);
         let (mut nodes, mut members, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
         for info in self.members.current() {
             let (member, is_full) = self.observe_member(&info)?;
@@ -146,21 +169,18 @@ impl PlacementService {
                     "tagged" => StorageRole::Tagged,
                     _ => StorageRole::Voluntary,
                 },
-                weight: own_setting("weight")
-                    .and_then(|it| it.parse().ok())
-                    .unwrap_or(facts.weight),
+                weight: parse_or(own_setting("weight"), facts.weight),
                 zone: own_setting("zone").or(facts.zone),
                 machine: Some(facts.machine)
                     .filter(|it| !it.is_empty())
                     .unwrap_or_else(|| info.node.short()),
                 tags: facts.tags,
+                // The mark names the membership, so a node that joins again does not drain.
                 is_draining: own_setting("draining") == Some(info.since_ms.to_string()),
             });
             conditions.push(NodeCondition {
                 is_connected: info.connected || info.state == MemberState::Us,
-                is_lost: member
-                    .absent_s
-                    .is_some_and(|seconds| seconds >= heal_after_s),
+                is_lost: member.absent_s.is_some_and(|it| it >= heal_after_s),
                 // Without its claims, a full node would seem to own nothing.
                 is_full: is_full && member.claims.is_some(),
                 is_excluded: info.read_only,
@@ -175,34 +195,30 @@ impl PlacementService {
             true => cached.clone(),
             false => Arc::new(CellLayout::new(nodes)),
         };
+        // A planned layout must not displace the rankings of the real one.
         if changes.is_empty() {
             *cached = layout.clone();
         }
-        let number = setting(COPIES_SETTING)
-            .and_then(|it| it.parse().ok())
-            .unwrap_or_default();
+
         Ok(CellSnapshot {
             layout,
             members,
             conditions,
             own,
-            number,
+            number: parse_or(setting(COPIES_SETTING), CopyNumber::default()),
             heal_after_s,
         })
     }
 
     /// Returns the state of a member, and whether it is under its disk reserve.
     fn observe_member(&self, info: &MemberInfo) -> CommandResult<(MemberSnapshot, bool)> {
-        let (peers, state, is_us) = (
-            self.members.require_peers()?,
-            &self.state,
-            info.node == self.members.id(),
-        );
+        let (peers, state) = (self.members.require_peers()?, &self.state);
+        let is_us = info.node == self.members.id();
         let gossiped = |key| match is_us {
             true => peers.own_state(key),
             false => peers.state_value(info.node, key),
         };
-        let now_ms = u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let is_present = info.state != MemberState::Unreachable;
         // Only a running placement looks often enough to see every return.
         let absent_ms = match self.passes.is_active() {
@@ -232,18 +248,13 @@ impl PlacementService {
         cell: &'a CellSnapshot,
         volume: &VolumeName,
     ) -> VolumePlacement<'a> {
-        let mut conditions = cell.conditions.clone();
+        let mut placement = VolumePlacement::new(cell, volume);
         if let Some(hosts) = self.roles.volume_hosts(volume) {
-            for (condition, node) in conditions.iter_mut().zip(cell.layout.nodes()) {
+            for (condition, node) in placement.conditions.iter_mut().zip(cell.layout.nodes()) {
                 condition.is_excluded |= !hosts.includes(node.id, &node.tags);
             }
         }
-        let volume_hash = blake3::hash(volume.as_str().as_bytes()).into();
-        VolumePlacement {
-            cell,
-            conditions,
-            volume_hash,
-        }
+        placement
     }
 
     /// Returns whether this node is to keep an item, or `None` if the item has no number.
@@ -253,10 +264,7 @@ impl PlacementService {
             return Some(item.stance == KeepStance::Keeps);
         }
         let cell = self.cell_snapshot().ok()?;
-        Some(
-            self.volume_placement(&cell, volume.name())
-                .owners_of(item)?
-                .contains(&self.members.id()),
-        )
+        let placement = self.volume_placement(&cell, volume.name());
+        Some(placement.owners_of(item)?.contains(&self.members.id()))
     }
 }

@@ -1,19 +1,26 @@
-//! One pass over all content: compares the copies on this node with the layout, publishes the
-//! node's claims, and queues downloads and drops. All functions block.
+//! Runs the passes. A pass compares the copies on this node with the layout, publishes the node's
+//! claims, and queues downloads and drops.
+//!
+//! Tasks: one job, which also advances the downloads. Each of its steps runs on a blocking thread.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::PlacementService;
+use tokio::time::timeout;
+
 use super::facts::CellSnapshot;
-use super::moves::DownloadQueue;
 use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
-use crate::base::clock;
+use super::{PassSummary, PlacementService};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
+use crate::base::{clock, jobs};
+use crate::control::failure::CommandResult;
 use crate::model::record::state::RecordState;
+use crate::services::blocking::Blocking;
+use crate::services::copies::keep::downloads::DownloadQueue;
 use crate::services::copies::pass_trigger::{CLAIMS_KEY, ROOM_KEY};
 use crate::services::copies::rules::NodeCondition;
 use crate::services::copies::rules::claims::ClaimLog;
@@ -21,6 +28,15 @@ use crate::services::copies::rules::layout::CellLayout;
 use crate::services::copies::rules::plan::PlacementPass;
 use crate::services::copies::rules::tally::PlacementTally;
 use crate::volume::{Volume, VolumeResult};
+
+/// The interval for looking at the disk and at absent members.
+const IDLE_TICK: Duration = Duration::from_secs(2);
+/// The interval for looking after downloads.
+const BUSY_TICK: Duration = Duration::from_millis(200);
+/// The least pause between two passes.
+const PASS_PAUSE: Duration = Duration::from_millis(100);
+/// The pause is at least this many times as long as the last pass, which bounds the CPU load.
+const PAUSE_PER_PASS: u32 = 8;
 
 /// The default disk reserve is a fiftieth of the disk, and at most this.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
@@ -37,8 +53,8 @@ const BUSY_TIME: Duration = Duration::from_secs(3);
 
 /// What one pass leaves for the next.
 #[derive(Debug, Default)]
-pub(crate) struct PassMemory {
-    pub(crate) next_pass: Option<Instant>,
+struct PassMemory {
+    next_pass: Option<Instant>,
     /// A time at which a pass is due without any change.
     repeat_at: Option<Instant>,
     cell: Option<(Arc<CellLayout>, Vec<NodeCondition>)>,
@@ -53,33 +69,120 @@ pub(crate) struct PassMemory {
     last_eviction: Option<Instant>,
 }
 
-/// The outcome of the last pass, for `cellfs status`.
-#[derive(Clone, Debug)]
-pub(crate) struct PassSummary {
-    pub(crate) layout: Arc<CellLayout>,
-    pub(crate) tally: PlacementTally,
-    pub(crate) declined_bytes: u64,
-    /// The files and objects under their number of copies that are not new.
-    pub(crate) overdue: u64,
+impl PassMemory {
+    /// Takes the state of each volume. Returns whether a ref has changed, and whether people work.
+    fn notice_writes(&mut self, states: Vec<RecordState>) -> (bool, bool) {
+        let (known, since) =
+            (self.last_change).get_or_insert_with(|| (states.clone(), Instant::now()));
+        // A push can name content that no file has.
+        let has_push = !(known.iter().map(|it| it.refs)).eq(states.iter().map(|it| it.refs));
+        // Commits that change nothing, such as those that cover a forgotten node, are nobody's work.
+        if has_push || !(known.iter().map(|it| it.ids)).eq(states.iter().map(|it| it.ids)) {
+            (*known, *since) = (states, Instant::now());
+        }
+        (has_push, since.elapsed() < BUSY_TIME)
+    }
+
+    /// Returns whether the layout or a node's condition has changed since the last call.
+    fn notice_cell(
+        &mut self,
+        layout: &Arc<CellLayout>,
+        conditions: &[NodeCondition],
+        now_ms: u64,
+    ) -> bool {
+        let before = self.cell.replace((layout.clone(), conditions.to_vec()));
+        let before = before.filter(|(known, _)| known.nodes() == layout.nodes());
+        // A link that comes or goes needs a pass, but gives no content other owners.
+        let owner_input = |it: &NodeCondition| (it.is_lost, it.is_full);
+        let has_same_owners = before.as_ref().is_some_and(|(_, known)| {
+            (known.iter().map(owner_input)).eq(conditions.iter().map(owner_input))
+        });
+        if !has_same_owners {
+            self.reshuffled_ms = now_ms;
+        }
+        before.is_none_or(|(_, known)| known != conditions)
+    }
 }
 
 impl PlacementService {
+    /// The job that runs the passes and advances the downloads.
+    pub(super) async fn run_passes(self: Arc<Self>) {
+        let passes = &self.passes;
+        // A run that panicked may have ended in the middle of a pass.
+        passes.is_pass_running.store(false, Ordering::SeqCst);
+        passes.request_pass();
+        while !passes.is_active() {
+            passes.wake.notified().await;
+        }
+        let state = Arc::<Mutex<(PassMemory, DownloadQueue)>>::default();
+        loop {
+            let step = async {
+                if !self.members.require_peers()?.is_member(self.members.id()) {
+                    return Ok(IDLE_TICK);
+                }
+                // A full disk must not keep the node from giving copies away.
+                if let Err(error) = self.roles.store_own_facts().await {
+                    tracing::debug!(%error, "cannot enter this node into the layout");
+                }
+                let state = state.clone();
+                let pause = self.blocking(move |this| this.step(&mut lock(&state)));
+                pause.await
+            };
+            let pause = jobs::try_round("cannot place copies; retrying", step).await;
+            if pause.is_none() {
+                passes.is_pass_due.store(true, Ordering::SeqCst);
+            }
+            let _woken = timeout(pause.unwrap_or(IDLE_TICK), passes.wake.notified()).await;
+        }
+    }
+
+    /// Runs a pass if one is due, and advances the downloads. Returns the time until the next step.
+    fn step(
+        &self,
+        (memory, downloads): &mut (PassMemory, DownloadQueue),
+    ) -> CommandResult<Duration> {
+        let (is_due, is_running) = (&self.passes.is_pass_due, &self.passes.is_pass_running);
+        if self.notice_changes(memory, &self.cell_snapshot()?) {
+            is_due.store(true, Ordering::SeqCst);
+        }
+        // The first reading of the history would make the pause after the first pass far too long.
+        if memory.next_pass.is_none() {
+            self.keep.read_histories();
+        }
+        let began = Instant::now();
+        if memory.next_pass.is_none_or(|at| at <= began) && is_due.swap(false, Ordering::SeqCst) {
+            // This pause applies if the pass fails.
+            memory.next_pass = Some(began + IDLE_TICK);
+            is_running.store(true, Ordering::SeqCst);
+            // Claims that arrived since the first snapshot have not left a request for a pass.
+            let done = (self.cell_snapshot())
+                .and_then(|cell| Ok(self.run_pass(&cell, memory, downloads)?));
+            is_running.store(false, Ordering::SeqCst);
+            done?;
+            let pause = PASS_PAUSE.max(began.elapsed() * PAUSE_PER_PASS);
+            memory.next_pass = Some(Instant::now() + pause);
+        }
+        self.keep.advance_downloads(downloads)?;
+        let tick = match downloads.is_empty() {
+            true => IDLE_TICK,
+            false => BUSY_TICK,
+        };
+        let next_pass = memory.next_pass.filter(|_| is_due.load(Ordering::SeqCst));
+        let until_pass = next_pass.map(|at| at.saturating_duration_since(Instant::now()));
+        Ok(tick.min(until_pass.unwrap_or(tick)))
+    }
+
     /// Returns the free bytes and the disk reserve.
-    pub(crate) fn measure_room(&self) -> std::io::Result<(u64, u64)> {
+    pub(crate) fn measure_room(&self) -> io::Result<(u64, u64)> {
         let (free, total) = self.members.measure_disk()?;
-        Ok((
-            free,
-            self.options
-                .share
-                .disk_reserve
-                .unwrap_or_else(|| RESERVE_BYTES_MAX.min(total / 50)),
-        ))
+        let default = RESERVE_BYTES_MAX.min(total / 50);
+        Ok((free, self.options.share.disk_reserve.unwrap_or(default)))
     }
 
     /// Deletes about `bytes` of cached content, which is worth less than any copy.
     fn make_room(&self, mut bytes: u64) -> VolumeResult<()> {
         for volume in self.volumes.all() {
-            bytes = bytes.saturating_sub(self.free_cache(&volume, bytes)?);
+            bytes = bytes.saturating_sub(self.eviction.free_cache(&volume, bytes)?);
         }
         Ok(())
     }
@@ -95,85 +198,40 @@ impl PlacementService {
             // Free space that hovers at the reserve must not change the owners again and again.
             reserve = reserve.saturating_add(reserve / 20);
         }
-        let is_due = !was_full
-            || memory
-                .last_eviction
-                .is_none_or(|at| at.elapsed() > EVICTION_INTERVAL);
-        if free < reserve && is_due {
+        let is_due = (memory.last_eviction).is_none_or(|at| at.elapsed() > EVICTION_INTERVAL);
+        if free < reserve && (is_due || !was_full) {
             memory.last_eviction = Some(Instant::now());
             self.make_room(reserve - free)?;
             free = self.measure_room()?.0;
         }
         if was_full != (free < reserve) {
             let text = if was_full { "ok" } else { "full" };
-            peers
-                .set_state(ROOM_KEY, text)
-                .map_err(std::io::Error::other)?;
+            peers.set_state(ROOM_KEY, text).map_err(io::Error::other)?;
             self.passes.wake.notify_one();
         }
         Ok(free)
     }
 
     /// Looks for the changes that send no signal. Returns whether a pass is due.
-    pub(crate) fn notice_changes(&self, memory: &mut PassMemory, cell: &CellSnapshot) -> bool {
+    fn notice_changes(&self, memory: &mut PassMemory, cell: &CellSnapshot) -> bool {
         let volumes = self.volumes.all();
-        // Commits that change nothing, such as those that cover a forgotten node, are nobody's work.
-        let states: Vec<_> = volumes.iter().map(|it| it.view().state).collect();
-        let (known, since) = memory
-            .last_change
-            .get_or_insert_with(|| (states.clone(), Instant::now()));
-        // A push can name content that no file has.
-        let has_push = !known
-            .iter()
-            .map(|it| it.refs)
-            .eq(states.iter().map(|it| it.refs));
-        if has_push
-            || !known
-                .iter()
-                .map(|it| it.ids)
-                .eq(states.iter().map(|it| it.ids))
-        {
-            (*known, *since) = (states, Instant::now());
-        }
-        self.state
-            .is_busy
-            .store(since.elapsed() < BUSY_TIME, Ordering::Relaxed);
-
-        let free = self
-            .report_room(memory)
-            .inspect_err(|error| tracing::warn!(%error, "cannot make room on the disk"));
+        let states = volumes.iter().map(|it| it.view().state).collect();
+        let (has_push, is_busy) = memory.notice_writes(states);
+        self.passes.is_busy.store(is_busy, Ordering::Relaxed);
+        let free = self.report_room(memory);
+        let free = free.inspect_err(|error| tracing::warn!(%error, "cannot make room on the disk"));
         let has_room = (free.ok().zip(memory.declined_at_free))
             .is_some_and(|(now, then)| now > then + ROOM_STEP_BYTES);
         let has_damage = volumes.iter().any(|volume| {
-            let known = memory
-                .damage
-                .get(volume.name())
-                .map_or(0, |(count, _)| *count);
+            let known = memory.damage.get(volume.name()).map_or(0, |it| it.0);
             volume.has_chunks() && volume.chunks().is_ok_and(|it| it.damaged_count() != known)
         });
-        let before = memory
-            .cell
-            .replace((cell.layout.clone(), cell.conditions.clone()));
-        let before = before.filter(|(layout, _)| layout.nodes() == cell.layout.nodes());
-        let is_same = before
-            .as_ref()
-            .is_some_and(|(_, it)| *it == cell.conditions);
-        let owner_input = |it: &NodeCondition| (it.is_lost, it.is_full);
-        if !before.is_some_and(|(_, it)| {
-            it.iter()
-                .map(owner_input)
-                .eq(cell.conditions.iter().map(owner_input))
-        }) {
-            memory.reshuffled_ms = clock::now_ms();
-        }
-        !is_same
-            || has_push
-            || has_room
-            || has_damage
-            || memory.repeat_at.is_some_and(|at| at <= Instant::now())
+        let is_repeat = memory.repeat_at.is_some_and(|at| at <= Instant::now());
+        let has_new_cell = memory.notice_cell(&cell.layout, &cell.conditions, clock::now_ms());
+        has_new_cell || has_push || has_room || has_damage || is_repeat
     }
 
-    pub(crate) fn run_pass(
+    fn run_pass(
         &self,
         cell: &CellSnapshot,
         memory: &mut PassMemory,
@@ -181,6 +239,7 @@ impl PlacementService {
     ) -> VolumeResult<()> {
         memory.repeat_at = None;
         let mut outcome = self.plan_volumes(cell, memory, downloads)?;
+        // A copy is declined only if it does not fit even without the cache.
         if outcome.declined_bytes > 0 {
             self.make_room(outcome.declined_bytes)?;
             outcome = self.plan_volumes(cell, memory, downloads)?;
@@ -197,14 +256,12 @@ impl PlacementService {
             log.replace(outcome.claims);
             log.end().to_string()
         };
-        if let Some(peers) = self
-            .members
-            .peers()
-            .filter(|it| it.own_state(CLAIMS_KEY).as_ref() != Some(&end))
+        if let Some(peers) = self.members.peers()
+            && peers.own_state(CLAIMS_KEY).as_ref() != Some(&end)
         {
             peers
                 .set_state(CLAIMS_KEY, &end)
-                .map_err(std::io::Error::other)?;
+                .map_err(io::Error::other)?;
         }
         let is_spreading = outcome.tally.current.under.files > outcome.overdue;
         *lock(&state.summary) = Some(PassSummary {
@@ -217,16 +274,16 @@ impl PlacementService {
         let is_unheard = |at: usize| {
             at != cell.own && cell.members[at].claims.is_none() && !cell.members[at].is_read_only
         };
-        if state.started.elapsed() < SETTLE_TIME && (0..cell.members.len()).any(is_unheard) {
-            memory.repeat_at = Some(state.started + SETTLE_TIME);
+        if self.started.elapsed() < SETTLE_TIME && (0..cell.members.len()).any(is_unheard) {
+            memory.repeat_at = Some(self.started + SETTLE_TIME);
             return Ok(());
         }
+        // No signal comes when the pause after a refused drop ends, or when new content is overdue.
         if !outcome.surplus.is_empty() || is_spreading {
             memory.repeat_at = Some(Instant::now() + REPEAT_INTERVAL);
         }
-        *lock(&state.surplus) = outcome.surplus;
-        state.surplus_found.notify_one();
-        self.replace_downloads(downloads, outcome.missing)
+        self.eviction.surplus.replace(outcome.surplus);
+        self.keep.replace_downloads(downloads, outcome.missing)
     }
 
     fn plan_volumes(
@@ -236,9 +293,9 @@ impl PlacementService {
         downloads: &DownloadQueue,
     ) -> VolumeResult<PassOutcome> {
         let (free, reserve) = self.measure_room()?;
-        let mut room = free
-            .saturating_sub(reserve)
-            .saturating_sub(downloads.bytes_to_come(&self.transfers.status()));
+        // All volumes are on one disk, so each gets the room that the earlier ones have left.
+        let mut room =
+            free.saturating_sub(reserve.saturating_add(self.keep.bytes_to_come(downloads)));
         let now_ms = clock::now_ms();
         let mut outcome = PassOutcome {
             tally: PlacementTally::new(cell.members.len()),
@@ -247,13 +304,10 @@ impl PlacementService {
         for volume in self.volumes.all() {
             self.keep.scan_now(&volume)?;
             let (files, basis) = self.keep.scanned_items(&volume)?;
-            let damaged = find_damaged(
-                &volume,
-                memory
-                    .damage
-                    .entry(volume.name().clone())
-                    .or_insert_with(|| (u64::MAX, HashSet::new())),
-            )?;
+            // No count equals this one, so the first pass looks at all copies.
+            let damage = memory.damage.entry(volume.name().clone());
+            let damage = damage.or_insert_with(|| (u64::MAX, HashSet::new()));
+            update_damage(&volume, damage)?;
             let placement = self.volume_placement(cell, volume.name());
             let pass = PlacementPass {
                 layout: &cell.layout,
@@ -269,47 +323,24 @@ impl PlacementService {
                 placement: &placement,
                 pass,
                 downloads,
-                damaged: &damaged,
+                damaged: &damage.1,
                 now_ms,
                 reshuffled_ms: memory.reshuffled_ms,
                 outcome: &mut outcome,
                 slots: SlotOrder::default(),
                 unmarked: Vec::new(),
             };
-            self.keep
-                .visit_items(&volume, (&files, basis), &old, &mut |item| {
-                    planner.plan(item);
-                    Ok(())
-                })?;
+            (self.keep).visit_items(&volume, (&files, basis), &old, |it| planner.plan(it))?;
             let (room_left, unmarked) = planner.finish();
-            self.settle_unmarked(&volume, unmarked)?;
+            self.keep.settle_unmarked(&volume, unmarked)?;
             room = room_left;
         }
         Ok(outcome)
     }
-
-    /// Gives a state to content that a reader has fetched. A complete copy may be the last one, so
-    /// it goes only with promises.
-    fn settle_unmarked(&self, volume: &Arc<Volume>, heads: Vec<Oid>) -> VolumeResult<()> {
-        let mut incomplete = Vec::new();
-        for head in heads {
-            if !self.retain_if_complete(volume, head)? {
-                incomplete.push(head);
-            }
-        }
-        if incomplete.is_empty() {
-            return Ok(());
-        }
-        self.transfers.unkeep(volume.name(), incomplete.clone());
-        self.keep.mark_incomplete_as_cached(volume, &incomplete)
-    }
 }
 
-/// Returns the retained copies that lack chunks. Looks at all copies only after new damage.
-fn find_damaged(
-    volume: &Volume,
-    (count, damaged): &mut (u64, HashSet<Oid>),
-) -> VolumeResult<HashSet<Oid>> {
+/// Updates the retained copies that lack chunks. Looks at all copies only after new damage.
+fn update_damage(volume: &Volume, (count, damaged): &mut (u64, HashSet<Oid>)) -> VolumeResult<()> {
     let found = match volume.has_chunks() {
         true => volume.chunks()?.damaged_count(),
         false => 0,
@@ -320,5 +351,52 @@ fn find_damaged(
     damaged.retain(|head| {
         volume.is_retained(head) && !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty())
     });
-    Ok(damaged.clone())
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_the_owners_makes_content_old() {
+        let (mut memory, layout) = (PassMemory::default(), Arc::<CellLayout>::default());
+        let mut notice = |condition, now_ms| {
+            let is_due = memory.notice_cell(&layout, &[condition], now_ms);
+            (is_due, memory.reshuffled_ms)
+        };
+        let away = NodeCondition::default();
+        assert_eq!(notice(away, 1), (true, 1));
+        assert_eq!(notice(away, 2), (false, 1));
+        assert_eq!(
+            notice(
+                NodeCondition {
+                    is_connected: true,
+                    ..away
+                },
+                3
+            ),
+            (true, 1)
+        );
+        assert_eq!(
+            notice(
+                NodeCondition {
+                    is_lost: true,
+                    ..away
+                },
+                4
+            ),
+            (true, 4)
+        );
+        assert_eq!(
+            notice(
+                NodeCondition {
+                    is_full: true,
+                    ..away
+                },
+                5
+            ),
+            (true, 5)
+        );
+    }
 }

@@ -3,10 +3,12 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use super::eviction::SurplusCopy;
 use super::facts::VolumePlacement;
-use super::moves::{DownloadQueue, MissingCopy, SurplusCopy};
 use crate::base::id::Oid;
 use crate::services::copies::keep::contents::{ItemKind, StoredItem};
+use crate::services::copies::keep::downloads::{DownloadQueue, MissingCopy};
+use crate::services::copies::promises::DropTerms;
 use crate::services::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
 use crate::services::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
 use crate::services::copies::rules::tally::PlacementTally;
@@ -104,14 +106,16 @@ impl VolumePlanner<'_> {
                 let copy = SurplusCopy {
                     volume: self.volume.clone(),
                     head,
-                    promises,
-                    peers,
+                    terms: DropTerms {
+                        promises,
+                        peers,
+                        counts_for_number: true,
+                    },
                     // The writer of a new file is likely to use the file again.
                     stays_cached: is_file && self.is_new(item),
                 };
-                self.slots
-                    .surplus
-                    .push((is_file.then_some(item.slot), copy));
+                let slot = is_file.then_some(item.slot);
+                self.slots.surplus.push((slot, copy));
             }
             // With too few owners the old version never leaves, and must not hold up its file.
             (PlacementAction::AwaitOwners, _)
@@ -126,12 +130,8 @@ impl VolumePlanner<'_> {
 
     /// Returns the room that is left, and the unmarked content.
     pub(super) fn finish(self) -> (u64, Vec<Oid>) {
-        let SlotOrder {
-            leaving, surplus, ..
-        } = self.slots;
-        let ready = surplus
-            .into_iter()
-            .filter(|(slot, _)| slot.is_none_or(|it| !leaving.contains(&it)));
+        let (leaving, surplus) = (self.slots.leaving, self.slots.surplus.into_iter());
+        let ready = surplus.filter(|(slot, _)| slot.is_none_or(|it| !leaving.contains(&it)));
         self.outcome.surplus.extend(ready.map(|(_, copy)| copy));
         let declined = &mut self.outcome.declined_bytes;
         *declined = declined.saturating_add(self.pass.declined_bytes);
@@ -158,9 +158,10 @@ impl VolumePlanner<'_> {
         let (key, is_new) = (self.placement.key_of(item), self.is_new(item));
         let (urgency, may_start) = match item.kind {
             ItemKind::File => {
-                self.slots
-                    .arriving
-                    .extend((copies > 0).then_some(item.slot));
+                // A file that no connected node has must not hold up its old versions.
+                if copies > 0 {
+                    self.slots.arriving.insert(item.slot);
+                }
                 // The scan downloads the files that this node keeps by its own rules.
                 if item.stance == KeepStance::Keeps && !self.is_cached(item) {
                     return;

@@ -6,26 +6,28 @@
 
 use std::sync::Arc;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 
 use super::PlacementService;
 use crate::base::cid::Cid;
 use crate::base::config::KeepPolicy;
 use crate::base::id::{NodeId, Oid};
+use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::path::VolumePath;
 use crate::base::readable::format_bytes;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::MemberState;
+use crate::network::peers::{MemberInfo, MemberState};
 use crate::services::blocking::Blocking;
 use crate::services::copies::commands::{PinCommand, TagsCommand};
 use crate::services::copies::keep::rules::KeepRuleReason;
+use crate::services::copies::promises::wire::CopyStatus;
 use crate::services::copies::reports::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PlacementReport,
 };
 use crate::services::roles::tags;
 use crate::services::volumes::commands::PathRequest;
+use crate::services::volumes::local_paths::local_ancestor;
 use crate::volume::Volume;
 use crate::volume::paths::{LargeFileAtPath, ViewPathResolver};
 
@@ -33,6 +35,8 @@ use crate::volume::paths::{LargeFileAtPath, ViewPathResolver};
 const FILES_MAX: usize = 200;
 /// Maximum number of refused drops listed with a reason.
 const REFUSALS_MAX: usize = 100;
+/// The reason of a node that leaves the decision to the layout.
+const BY_SHARE: KeepRuleReason = KeepRuleReason::Keep(KeepPolicy::Share);
 
 impl KeepRuleReason {
     fn describe(&self) -> String {
@@ -63,14 +67,13 @@ fn display_path(path: &VolumePath) -> String {
 
 /// Returns the large files at or below a path. Blocking.
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAtPath>> {
-    v.flush_held().map_err(CommandError::failed)?;
-    let files = ViewPathResolver::new(v, &v.view()).large_files_below(path.as_bytes());
-    let files = files.map_err(CommandError::failed)?;
+    v.flush_held()?;
+    let files = ViewPathResolver::new(v, &v.view()).large_files_below(path.as_bytes())?;
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
             "every node keeps files of up to {}; larger files are listed once they are closed",
-            format_bytes(crate::base::limit::LARGE_FILE_THRESHOLD)
+            format_bytes(LARGE_FILE_THRESHOLD)
         )));
     }
     Ok(files)
@@ -78,6 +81,16 @@ fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAt
 
 fn path_of(p: &LargeFileAtPath) -> VolumePath {
     VolumePath::new(&p.path).unwrap_or_default()
+}
+
+/// Returns `None` if the node stores nothing of the file.
+fn describe_holder(node: NodeId, name: String, status: CopyStatus) -> Option<FileHolder> {
+    (status.stored > 0).then(|| FileHolder {
+        node: node.to_string(),
+        name,
+        bytes: status.stored,
+        keeps: status.retained,
+    })
 }
 
 impl PlacementService {
@@ -88,61 +101,42 @@ impl PlacementService {
     ) -> CommandResult<PlacementReport> {
         let v = self.volumes.require(what.volume)?;
         let (volume, path) = (v.clone(), what.path.clone());
-        let local = self.blocking(move |_| {
-            crate::services::volumes::local_paths::local_ancestor(&volume, &path)
-        });
+        let mut out = PlacementReport::default();
+        let local = self.blocking(move |_| local_ancestor(&volume, &path));
         if let Some(local) = local.await? {
-            return Ok(PlacementReport {
-                local: Some(local),
-                ..PlacementReport::default()
-            });
+            out.local = Some(local);
+            return Ok(out);
         }
         self.refresh_claims().await;
         let volume = v.clone();
-        let (files, more) = self
-            .blocking(move |n| {
-                let mut files = files_at(&volume, &what.path)?;
-                n.keep.scan_now(&volume).map_err(CommandError::failed)?;
-                let more = files.len().saturating_sub(FILES_MAX) as u64;
-                files.truncate(FILES_MAX);
-                let status = files.iter().map(|p| n.local_placement(&volume, p));
-                let status: Vec<FilePlacement> = status.collect::<CommandResult<_>>()?;
-                Ok((files.into_iter().zip(status).collect::<Vec<_>>(), more))
-            })
-            .await?;
-        let mut out = PlacementReport {
-            more,
-            ..PlacementReport::default()
-        };
-        let peers = self.members.require_peers()?;
-        let connected: Vec<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
-        let names = peers.members();
-        let out_of_reach = names.iter().filter(|m| {
-            let is_other = matches!(m.state, MemberState::Alive | MemberState::Unreachable);
-            is_other && !connected.contains(&m.node)
+        let local = self.blocking(move |this| {
+            let files = files_at(&volume, &what.path)?;
+            this.keep.scan_now(&volume)?;
+            let describe = |it: &LargeFileAtPath| Ok((it.head, this.local_placement(&volume, it)?));
+            let first: CommandResult<Vec<_>> = files.iter().take(FILES_MAX).map(describe).collect();
+            Ok((first?, files.len()))
         });
-        out.silent = out_of_reach.map(|m| m.name.clone()).collect();
-        for (placed, mut file) in files {
-            let name = (v.name().clone(), placed.head);
-            let name = &name;
-            let one = |peer: NodeId| async move {
-                (peer, self.promises.peer_copy_status(peer, name).await)
-            };
-            let mut asked: FuturesUnordered<_> = connected.iter().map(|p| one(*p)).collect();
-            while let Some((peer, status)) = asked.next().await {
+        let (files, count) = local.await?;
+        out.more = (count - files.len()) as u64;
+        let (connected, ours) = (self.members.connected(), self.members.id().to_string());
+        let out_of_reach = self
+            .members
+            .others()
+            .into_iter()
+            .filter(|it| !connected.contains(&it.node));
+        out.silent = out_of_reach.map(|it| it.name).collect();
+        for (head, mut file) in files {
+            let key = (v.name().clone(), head);
+            let ask = |peer: &NodeId| self.promises.peer_copy_status(*peer, &key);
+            let answers = join_all(connected.iter().map(ask)).await;
+            for (peer, status) in connected.iter().zip(answers) {
+                let name = self.members.name_of(*peer);
                 match status {
-                    Some(status) if status.stored > 0 => file.nodes.push(FileHolder {
-                        node: peer.to_string(),
-                        name: self.members.name_of(peer),
-                        bytes: status.stored,
-                        keeps: status.retained,
-                    }),
-                    Some(_) => {}
-                    None => out.silent.push(self.members.name_of(peer)),
+                    Some(status) => file.nodes.extend(describe_holder(*peer, name, status)),
+                    None => out.silent.push(name),
                 }
             }
             // List the local node first.
-            let ours = self.members.id().to_string();
             file.nodes
                 .sort_by(|a, b| (a.node != ours, &a.name).cmp(&(b.node != ours, &b.name)));
             out.files.push(file);
@@ -159,45 +153,30 @@ impl PlacementService {
         p: &LargeFileAtPath,
     ) -> CommandResult<FilePlacement> {
         let head = p.head;
-        let list = v.manifest_head(&head).map_err(CommandError::failed)?;
+        let list = v.manifest_head(&head)?;
         let view = v.view();
-        let judged =
-            self.keep
-                .evaluate_keep_rules(v, &p.path, &mut ViewPathResolver::new(v, &view));
-        let (kept, reason) = judged.map_err(CommandError::failed)?;
-        let item = self
-            .keep
-            .item_by_head(v, &head)
-            .map_err(CommandError::failed)?;
-        let basis = self.keep.keep_basis(v.name());
-        let (kept, because) = match (self.owns_item(v, item.as_ref()), reason) {
-            (Some(false), _) if basis.is_draining => (false, "this node is draining".to_owned()),
-            (Some(true), KeepRuleReason::Keep(KeepPolicy::Share)) => {
-                (true, "the layout makes this node an owner".to_owned())
+        let paths = &mut ViewPathResolver::new(v, &view);
+        let (kept, reason) = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
+        let owns = self.owns_item(v, self.keep.item_by_head(v, &head)?.as_ref());
+        let is_host = self.roles.hosts_volume(self.members.id(), v.name());
+        let fixed = |kept, because: &str| (kept, because.to_owned());
+        let (kept, because) = match (owns, reason) {
+            (Some(false), _) if self.roles.is_going() => fixed(false, "this node is draining"),
+            (Some(true), BY_SHARE) => fixed(true, "the layout makes this node an owner"),
+            (Some(false), BY_SHARE) => fixed(false, "the layout gives it to other nodes"),
+            (_, KeepRuleReason::Keep(_)) if !is_host => {
+                fixed(false, "this node does not host the volume")
             }
-            (Some(false), KeepRuleReason::Keep(KeepPolicy::Share)) => {
-                (false, "the layout gives it to other nodes".to_owned())
-            }
-            (_, KeepRuleReason::Keep(_))
-                if !self.roles.hosts_volume(self.members.id(), v.name()) =>
-            {
-                (false, "this node does not host the volume".to_owned())
-            }
-            (None, KeepRuleReason::Keep(KeepPolicy::Share)) => (
+            (None, BY_SHARE) => fixed(
                 true,
-                "--keep all, which share means without a number of copies".to_owned(),
+                "--keep all, which share means without a number of copies",
             ),
             (owns, reason) => (owns.unwrap_or(kept), reason.describe()),
         };
         let status = self.promises.local_copy_status(&(v.name().clone(), head));
         let status =
             status.ok_or_else(|| CommandError::failed("cannot read the file's manifest"))?;
-        let ours = FileHolder {
-            node: self.members.id().to_string(),
-            name: self.options.name.clone(),
-            bytes: status.stored,
-            keeps: status.retained,
-        };
+        let ours = describe_holder(self.members.id(), self.options.name.clone(), status);
         Ok(FilePlacement {
             path: path_of(p),
             id: Cid::File(list.sha256.0),
@@ -205,34 +184,10 @@ impl PlacementService {
             kept,
             because,
             placement: self.placement_of(v, &head)?,
-            coming: (status.stored < status.len).then(|| self.describe_download(v, &head, kept)),
-            nodes: Vec::from([ours].map(|h| (h.bytes > 0).then_some(h)))
-                .into_iter()
-                .flatten()
-                .collect(),
+            coming: (status.stored < status.len)
+                .then(|| self.keep.describe_download(v, &head, kept)),
+            nodes: Vec::from_iter(ours),
         })
-    }
-
-    fn describe_download(&self, v: &Volume, head: &Oid, kept: bool) -> String {
-        let s = self.transfers.status();
-        let of = s
-            .downloads
-            .iter()
-            .find(|f| f.volume == *v.name() && f.head == *head);
-        match of {
-            Some(f) => match &f.stuck {
-                Some(why) => format!("download stalled: {why}"),
-                None if f.rate > 0 => format!(
-                    "downloading: {} of {} left, {}/s",
-                    format_bytes(f.left),
-                    format_bytes(f.total),
-                    format_bytes(f.rate)
-                ),
-                None => "download requested".to_owned(),
-            },
-            None if kept => format!("queued for download; {} files are waiting", s.waiting),
-            None => "content is fetched when it is read".to_owned(),
-        }
     }
 
     /// Sets or removes a path's pin rule, and drops the copies of excluded files.
@@ -243,19 +198,16 @@ impl PlacementService {
                 .hint("start it with --keep pinned to pin files"));
         }
         let (volume, path, kept) = (v.clone(), what.path.clone(), what.kept);
-        let files = self
-            .blocking(move |this| {
-                let files = match files_at(&volume, &path) {
-                    // A rule also applies to future files, so the path need not hold a large file
-                    // yet.
-                    Err(_) if kept != Some(false) || path.is_root() => Vec::new(),
-                    files => files?,
-                };
-                let result = this.keep.set_pin_rule(&volume, path.as_bytes(), kept);
-                result.map_err(CommandError::failed)?;
-                Ok(files)
-            })
-            .await?;
+        let files = self.blocking(move |this| {
+            let files = match files_at(&volume, &path) {
+                // A rule also applies to future files, so the path need not hold a large file yet.
+                Err(_) if kept != Some(false) || path.is_root() => Vec::new(),
+                files => files?,
+            };
+            this.keep.set_pin_rule(&volume, path.as_bytes(), kept)?;
+            Ok(files)
+        });
+        let files = files.await?;
         let mut out = PinReport {
             files: files.len() as u64,
             ..PinReport::default()
@@ -265,10 +217,8 @@ impl PlacementService {
         }
         for p in &files {
             let file = (v.name().clone(), p.head);
-            let status = self
-                .blocking(move |this| Ok(this.promises.local_copy_status(&file)))
-                .await?;
-            if let Some(status) = status {
+            let status = self.blocking(move |this| Ok(this.promises.local_copy_status(&file)));
+            if let Some(status) = status.await? {
                 out.bytes += status.len;
                 out.bytes_here += status.stored;
             }
@@ -285,21 +235,13 @@ impl PlacementService {
     ) -> CommandResult<()> {
         let volume = v.clone();
         // A wanted file may have the same content.
-        let wanted = self
-            .blocking(move |this| {
-                let state = this
-                    .keep
-                    .keep_state(&volume)
-                    .map_err(CommandError::failed)?;
-                let wanted = lock(&state).wanted();
-                Ok(wanted)
-            })
-            .await?;
+        let wanted = self.blocking(move |this| Ok(lock(&*this.keep.keep_state(&volume)?).wanted()));
+        let wanted = wanted.await?;
         let mut heads: Vec<Oid> = files.iter().flat_map(|p| p.heads.iter().copied()).collect();
         heads.retain(|h| !wanted.contains(h));
         heads.sort_unstable();
         heads.dedup();
-        let stays = self.drop_files(v, heads).await?;
+        let stays = self.eviction.drop_files(v, heads).await?;
         for p in files {
             let why = p.heads.iter().find_map(|h| match wanted.contains(h) {
                 true => Some("another file with the same bytes is kept here".to_owned()),
@@ -321,59 +263,38 @@ impl PlacementService {
         self: &Arc<Self>,
         what: TagsCommand,
     ) -> CommandResult<Vec<MemberTags>> {
-        let peers = self.members.require_peers()?.clone();
+        let peers = self.members.require_peers()?;
         if let Some(set) = what.set {
             self.blocking(move |this| {
                 this.roles.tags.set(set).map_err(|why| {
                     CommandError::usage(why).hint("for example: cellfs tags --set ssd,berlin")
                 })?;
                 this.publish_tags()?;
-                this.keep.rescan_all().map_err(CommandError::failed)
+                Ok(this.keep.rescan_all()?)
             })
             .await?;
         }
         let states = peers.states();
-        let of = |node: &NodeId, key: &str| states.get(node).and_then(|s| s.get(key).cloned());
-        let all = peers.members().into_iter();
-        let all = all.filter(|m| {
-            matches!(
-                m.state,
-                MemberState::Us | MemberState::Alive | MemberState::Unreachable
-            )
-        });
-        let mut out: Vec<MemberTags> = all
-            .map(|m| {
-                let us = matches!(m.state, MemberState::Us);
-                let status = of(&m.node, tags::KEY).unwrap_or_default();
-                let status = if us {
-                    self.roles.tags.to_gossip()
-                } else {
-                    status
-                };
-                let keeps = of(&m.node, tags::KEY_KEEPS).unwrap_or_default();
-                MemberTags {
-                    node: m.node.to_string(),
-                    name: m.name,
-                    us,
-                    keeps: match us {
-                        true => self.roles.shown_keep_policy().to_string(),
-                        false => keeps,
-                    },
-                    tags: tags::parse(&status),
-                }
-            })
-            .collect();
+        let describe = |member: MemberInfo| {
+            let gossiped = |key| states.get(&member.node)?.get(key).cloned();
+            let us = member.state == MemberState::Us;
+            let (keeps, own_tags) = match us {
+                true => (
+                    Some(self.roles.shown_keep_policy().to_string()),
+                    Some(self.roles.tags.to_gossip()),
+                ),
+                false => (gossiped(tags::KEY_KEEPS), gossiped(tags::KEY)),
+            };
+            MemberTags {
+                node: member.node.to_string(),
+                name: member.name,
+                us,
+                keeps: keeps.unwrap_or_default(),
+                tags: tags::parse(&own_tags.unwrap_or_default()),
+            }
+        };
+        let mut out: Vec<_> = self.members.current().into_iter().map(describe).collect();
         out.sort_by(|a, b| (!a.us, &a.name).cmp(&(!b.us, &b.name)));
         Ok(out)
-    }
-
-    /// Gossips the node's tags and `--keep` policy.
-    pub(crate) fn publish_tags(&self) -> CommandResult<()> {
-        let peers = self.members.require_peers()?;
-        peers.set_state(tags::KEY, &self.roles.tags.to_gossip())?;
-        self.gossip_own_facts()?;
-        peers.set_state(tags::KEY_KEEPS, &self.roles.shown_keep_policy().to_string())?;
-        self.events.mark_members();
-        Ok(())
     }
 }

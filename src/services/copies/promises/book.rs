@@ -3,13 +3,13 @@
 //! Invariants: a promise is durable before a peer receives the promise. A damaged file is never read
 //! as empty, because a peer may be about to drop its copy.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use super::machine::{CopyInput, CopyOutput, PromiseMachine};
+use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 use crate::base::format;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::state_file::{StateFileError, StateFormat};
@@ -19,12 +19,12 @@ use crate::base::sync::lock;
 const FILE_FORMAT: StateFormat =
     StateFormat::new(format::PROMISES).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
 /// How long a successful verification of a file stays valid.
-pub(crate) const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
+const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
-pub(crate) const VERIFIED_MAX: usize = 4096;
+const VERIFIED_MAX: usize = 4096;
 /// Identifies a large file by volume and manifest head.
 pub(crate) type CopyKey = (VolumeName, Oid);
-pub(crate) type StoredPromises = BTreeMap<CopyKey, BTreeMap<NodeId, u64>>;
+type StoredPromises = PromiseTable<CopyKey>;
 type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
 
 /// The promise state machine with persistence and a verification cache.
@@ -32,7 +32,6 @@ type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
 pub(crate) struct PromiseBook {
     path: PathBuf,
     pub(super) machine: Mutex<PromiseMachine<CopyKey>>,
-
     verified: Mutex<HashMap<CopyKey, Instant>>,
     started: Instant,
 }
@@ -48,7 +47,6 @@ impl PromiseBook {
         Ok(Self {
             path,
             machine: Mutex::new(PromiseMachine::new(kept)),
-
             verified: Mutex::default(),
             started: Instant::now(),
         })
@@ -81,7 +79,7 @@ impl PromiseBook {
             // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
             // the promise from memory.
             for o in &mut out {
-                if let CopyOutput::Answer { promised, .. } = o {
+                if let CopyOutput::Answer(_, promised) = o {
                     *promised = false;
                 }
             }
@@ -153,6 +151,7 @@ fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::fs;
 
     use super::*;

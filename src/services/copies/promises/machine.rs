@@ -66,6 +66,27 @@ pub const INQUIRE_MS: u64 = 30_000;
 /// The shorter inquiry interval used when an old promise blocks the peer's new request.
 const INQUIRE_SOON_MS: u64 = 1000;
 
+/// One drop attempt, as it concerns this node and one peer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerAttempt<F> {
+    /// The sender of an input, or the recipient of an output.
+    pub peer: NodeId,
+    /// The file.
+    pub file: F,
+    /// The number that the dropping node has given the attempt.
+    pub attempt: u64,
+}
+
+impl<F: Clone> PeerAttempt<F> {
+    fn new(peer: NodeId, file: &F, attempt: u64) -> Self {
+        Self {
+            peer,
+            file: file.clone(),
+            attempt,
+        }
+    }
+}
+
 /// An event for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopyInput<F> {
@@ -83,36 +104,11 @@ pub enum CopyInput<F> {
         until: u64,
     },
     /// A peer requests a promise.
-    Asked {
-        /// The sender.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-    },
-    /// The result of [`CopyOutput::Check`].
-    Checked {
-        /// The requesting peer.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-        /// Whether the local copy is complete, intact, durable and retained.
-        sound: bool,
-    },
-    /// A peer's answer to [`CopyOutput::Ask`].
-    Answered {
-        /// The sender.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The local attempt number.
-        attempt: u64,
-        /// Whether the peer promised. False if the peer was unreachable.
-        promised: bool,
-    },
+    Asked(PeerAttempt<F>),
+    /// The result of [`CopyOutput::Check`]: whether the local copy has passed.
+    Checked(PeerAttempt<F>, bool),
+    /// The answer to [`CopyOutput::Ask`]: whether the peer promised. False if it was unreachable.
+    Answered(PeerAttempt<F>, bool),
     /// The drop allowed by [`CopyOutput::Proceed`] is durable, or was abandoned for good.
     Done {
         /// The file.
@@ -120,35 +116,12 @@ pub enum CopyInput<F> {
         /// The local attempt number.
         attempt: u64,
     },
-    /// A peer has ended an attempt.
-    Released {
-        /// The sender.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-    },
+    /// A peer has ended its attempt.
+    Released(PeerAttempt<F>),
     /// A peer asks whether a local attempt is active.
-    Inquired {
-        /// The sender.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The local attempt number.
-        attempt: u64,
-    },
-    /// A peer's answer to [`CopyOutput::Inquire`].
-    AttemptStatus {
-        /// The sender.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-        /// Whether the attempt is active.
-        on: bool,
-    },
+    Inquired(PeerAttempt<F>),
+    /// The answer to [`CopyOutput::Inquire`]: whether the peer's attempt is active.
+    AttemptStatus(PeerAttempt<F>, bool),
     /// A node is no longer a member. Promises to and from the node are void.
     Gone(NodeId),
     /// Time passed.
@@ -159,37 +132,14 @@ pub enum CopyInput<F> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopyOutput<F> {
     /// Ask a peer for a promise.
-    Ask {
-        /// The recipient.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The local attempt number.
-        attempt: u64,
-    },
-    /// Check whether the local copy is complete, intact, durable and retained.
-    Check {
-        /// The requesting peer.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-    },
+    Ask(PeerAttempt<F>),
+    /// Check for a peer whether the local copy is complete, intact, durable and retained.
+    Check(PeerAttempt<F>),
     /// Make the promises durable before executing the following outputs. No output depends on a
     /// removal: an inquiry clears a promise resurrected by a crash.
     Persist,
-    /// Answer a peer's promise request. Also answers duplicates received during the check.
-    Answer {
-        /// The recipient.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-        /// Whether the promise is made.
-        promised: bool,
-    },
+    /// Tell a peer whether the promise is made. Also answers duplicates received during the check.
+    Answer(PeerAttempt<F>, bool),
     /// Enough peers have promised, so the copy may be dropped.
     Proceed {
         /// The file.
@@ -197,35 +147,12 @@ pub enum CopyOutput<F> {
         /// The local attempt number.
         attempt: u64,
     },
-    /// Tell a peer that an attempt is over.
-    Release {
-        /// The recipient.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The local attempt number.
-        attempt: u64,
-    },
+    /// Tell a peer that a local attempt is over.
+    Release(PeerAttempt<F>),
     /// Ask a peer whether its attempt is active.
-    Inquire {
-        /// The recipient.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The peer's attempt number.
-        attempt: u64,
-    },
+    Inquire(PeerAttempt<F>),
     /// Tell a peer whether a local attempt is active.
-    ReportAttempt {
-        /// The recipient.
-        peer: NodeId,
-        /// The file.
-        file: F,
-        /// The local attempt number.
-        attempt: u64,
-        /// Whether the attempt is active.
-        on: bool,
-    },
+    ReportAttempt(PeerAttempt<F>, bool),
     /// The attempt failed, and the copy stays.
     Kept {
         /// The file.
@@ -287,18 +214,15 @@ pub struct PromiseMachine<F> {
     attempts: BTreeMap<F, DropAttempt>,
     /// Running checks, and whether the result is still valid. An invalidated check stays until
     /// answered, so the result cannot be mistaken for a later check's result.
-    checks: BTreeMap<(F, NodeId, u64), bool>,
+    checks: BTreeMap<PeerAttempt<F>, bool>,
     start: Option<u64>,
 }
 
 impl<F: Ord + Clone> PromiseMachine<F> {
     /// Creates the state machine from the persisted promises.
     #[must_use]
-    pub fn new(promises: PromiseTable<F>) -> Self {
-        let promises: PromiseTable<F> = promises
-            .into_iter()
-            .filter(|(_, to)| !to.is_empty())
-            .collect();
+    pub fn new(mut promises: PromiseTable<F>) -> Self {
+        promises.retain(|_, to| !to.is_empty());
         Self {
             promises_len: promises.values().map(BTreeMap::len).sum(),
             promises,
@@ -340,63 +264,28 @@ impl<F: Ord + Clone> PromiseMachine<F> {
                 peers,
                 until,
             } => {
+                let replies = peers.into_iter().map(|it| (it, PromiseReply::Pending));
                 let new_attempt = DropAttempt {
                     number: attempt,
                     wanted: wanted.max(1),
                     until,
-                    replies: peers
-                        .into_iter()
-                        .map(|p| (p, PromiseReply::Pending))
-                        .collect(),
+                    replies: replies.collect(),
                     is_approved: false,
                 };
                 self.start_attempt(file, new_attempt, now, &mut out);
             }
-            CopyInput::Asked {
-                peer,
-                file,
-                attempt,
-            } => self.on_request(peer, file, attempt, now, &mut out),
-            CopyInput::Checked {
-                peer,
-                file,
-                attempt,
-                sound,
-            } => self.on_checked(peer, file, attempt, sound, now, &mut out),
-            CopyInput::Answered {
-                peer,
-                file,
-                attempt,
-                promised,
-            } => self.on_answer(peer, file, attempt, promised, now, &mut out),
+            CopyInput::Asked(of) => self.on_request(of, now, &mut out),
+            CopyInput::Checked(of, is_sound) => self.on_checked(of, is_sound, now, &mut out),
+            CopyInput::Answered(of, promised) => self.on_answer(of, promised, now, &mut out),
             CopyInput::Done { file, attempt } => self.on_done(&file, attempt, &mut out),
-            CopyInput::Released {
-                peer,
-                file,
-                attempt,
+            CopyInput::Released(of) | CopyInput::AttemptStatus(of, false) => {
+                self.on_released(&of, &mut out)
             }
-            | CopyInput::AttemptStatus {
-                peer,
-                file,
-                attempt,
-                on: false,
-            } => self.on_released(peer, &file, attempt, &mut out),
-            CopyInput::AttemptStatus { on: true, .. } => {}
-            CopyInput::Inquired {
-                peer,
-                file,
-                attempt,
-            } => {
-                let on = self
-                    .attempts
-                    .get(&file)
-                    .is_some_and(|a| a.number == attempt);
-                out.push(CopyOutput::ReportAttempt {
-                    peer,
-                    file,
-                    attempt,
-                    on,
-                });
+            CopyInput::AttemptStatus(_, true) => {}
+            CopyInput::Inquired(of) => {
+                let active = self.attempts.get(&of.file);
+                let is_active = active.is_some_and(|it| it.number == of.attempt);
+                out.push(CopyOutput::ReportAttempt(of, is_active));
             }
             CopyInput::Gone(peer) => self.on_member_removed(peer, now, &mut out),
             CopyInput::Tick => self.tick(now, &mut out),
@@ -437,119 +326,80 @@ impl<F: Ord + Clone> PromiseMachine<F> {
             return;
         }
         // Invalidate running checks: the copy may be gone before a check completes.
-        for ((of, ..), is_valid) in &mut self.checks {
-            *is_valid &= *of != file;
+        for (of, is_valid) in &mut self.checks {
+            *is_valid &= of.file != file;
         }
-        out.extend(new_attempt.replies.keys().map(|peer| CopyOutput::Ask {
-            peer: *peer,
-            file: file.clone(),
-            attempt,
-        }));
+        let ask = |peer: &NodeId| CopyOutput::Ask(PeerAttempt::new(*peer, &file, attempt));
+        out.extend(new_attempt.replies.keys().map(ask));
         self.attempts.insert(file, new_attempt);
     }
 
-    fn on_request(
-        &mut self,
-        peer: NodeId,
-        file: F,
-        attempt: u64,
-        now: u64,
-        out: &mut Vec<CopyOutput<F>>,
-    ) {
-        let key = (file.clone(), peer, attempt);
-        let running_check = self.checks.get(&key);
+    fn on_request(&mut self, of: PeerAttempt<F>, now: u64, out: &mut Vec<CopyOutput<F>>) {
+        let running_check = self.checks.get(&of);
+        // The answer to the running check also answers this duplicate.
         if running_check == Some(&true) {
             return;
         }
-        let existing = self.promised_attempt(&file, peer);
+        let existing = self.promised_attempt(&of);
         let has_capacity = self.checks.len() < CHECKS_MAX
             && (self.promises_len < PROMISES_MAX || existing.is_some());
-        if self.has_attempt(&file) || running_check.is_some() || !has_capacity {
-            out.push(CopyOutput::Answer {
-                peer,
-                file,
-                attempt,
-                promised: false,
-            });
+        if self.has_attempt(&of.file) || running_check.is_some() || !has_capacity {
+            out.push(CopyOutput::Answer(of, false));
             return;
         }
         // The old attempt has probably ended, and the release was lost.
-        if let Some(old) = existing.filter(|old| *old != attempt)
-            && self
-                .last_inquiry(&file, peer)
-                .saturating_add(INQUIRE_SOON_MS)
-                <= now
+        if let Some(old) = existing.filter(|old| *old != of.attempt)
+            && self.is_inquiry_due(&of.file, of.peer, INQUIRE_SOON_MS, now)
         {
-            self.inquire(peer, file.clone(), old, now, out);
+            self.inquire(PeerAttempt::new(of.peer, &of.file, old), now, out);
         }
-        self.checks.insert(key, true);
-        out.push(CopyOutput::Check {
-            peer,
-            file,
-            attempt,
-        });
+        self.checks.insert(of.clone(), true);
+        out.push(CopyOutput::Check(of));
     }
 
     fn on_checked(
         &mut self,
-        peer: NodeId,
-        file: F,
-        attempt: u64,
-        sound: bool,
+        of: PeerAttempt<F>,
+        is_sound: bool,
         now: u64,
         out: &mut Vec<CopyOutput<F>>,
     ) {
-        let is_valid = self.checks.remove(&(file.clone(), peer, attempt)) == Some(true);
-        let is_free = match self.promised_attempt(&file, peer) {
+        let is_valid = self.checks.remove(&of) == Some(true);
+        let is_free = match self.promised_attempt(&of) {
             // Only the peer can declare the earlier attempt over.
-            Some(existing) => existing == attempt,
+            Some(existing) => existing == of.attempt,
             None => self.promises_len < PROMISES_MAX,
         };
-        let promised = is_valid && sound && is_free;
+        let promised = is_valid && is_sound && is_free;
         if promised {
-            debug_assert!(
-                !self.has_attempt(&file),
-                "an attempt voids the checks of its file"
-            );
-            let to = self.promises.entry(file.clone()).or_default();
-            if to.insert(peer, attempt).is_none() {
-                self.promises_len += 1;
-            }
-            let since = self.since.entry(file.clone()).or_default();
-            since.insert(peer, now);
+            debug_assert!(!self.has_attempt(&of.file), "an attempt voids its checks");
+            let to = self.promises.entry(of.file.clone()).or_default();
+            self.promises_len += usize::from(to.insert(of.peer, of.attempt).is_none());
+            let since = self.since.entry(of.file.clone()).or_default();
+            since.insert(of.peer, now);
             out.push(CopyOutput::Persist);
         }
-        out.push(CopyOutput::Answer {
-            peer,
-            file,
-            attempt,
-            promised,
-        });
+        out.push(CopyOutput::Answer(of, promised));
     }
 
     fn on_answer(
         &mut self,
-        peer: NodeId,
-        file: F,
-        attempt: u64,
+        of: PeerAttempt<F>,
         promised: bool,
         now: u64,
         out: &mut Vec<CopyOutput<F>>,
     ) {
-        let on = self.attempts.get_mut(&file);
-        let on = on.filter(|a| a.number == attempt);
-        if let Some(reply) = on.and_then(|a| a.replies.get_mut(&peer)) {
+        let active = self.attempts.get_mut(&of.file);
+        let active = active.filter(|a| a.number == of.attempt);
+        if let Some(reply) = active.and_then(|a| a.replies.get_mut(&of.peer)) {
             *reply = match reply {
                 PromiseReply::Pending | PromiseReply::Yes if promised => PromiseReply::Yes,
                 _ => PromiseReply::No,
             };
-            self.decide(&file, now, out);
+            self.decide(&of.file, now, out);
         } else if promised {
-            out.push(CopyOutput::Release {
-                peer,
-                file,
-                attempt,
-            });
+            // The attempt is over, and its release may have overtaken the request.
+            out.push(CopyOutput::Release(of));
         }
     }
 
@@ -585,28 +435,25 @@ impl<F: Ord + Clone> PromiseMachine<F> {
     /// Ends an attempt and releases every peer, since a silent peer may also have promised.
     fn end_attempt(&mut self, file: &F, out: &mut Vec<CopyOutput<F>>) {
         if let Some(a) = self.attempts.remove(file) {
-            out.extend(a.replies.keys().map(|peer| CopyOutput::Release {
-                peer: *peer,
-                file: file.clone(),
-                attempt: a.number,
-            }));
+            let release = |peer| CopyOutput::Release(PeerAttempt::new(peer, file, a.number));
+            out.extend(a.replies.keys().copied().map(release));
         }
     }
 
     /// Handles the end of a peer's attempt.
-    fn on_released(&mut self, peer: NodeId, file: &F, attempt: u64, out: &mut Vec<CopyOutput<F>>) {
-        if let Some(is_valid) = self.checks.get_mut(&(file.clone(), peer, attempt)) {
+    fn on_released(&mut self, of: &PeerAttempt<F>, out: &mut Vec<CopyOutput<F>>) {
+        if let Some(is_valid) = self.checks.get_mut(of) {
             *is_valid = false;
         }
-        if self.promised_attempt(file, peer) == Some(attempt) {
-            self.remove_promise(peer, file);
+        if self.promised_attempt(of) == Some(of.attempt) {
+            self.remove_promise(of.peer, &of.file);
             out.push(CopyOutput::Persist);
         }
     }
 
     fn on_member_removed(&mut self, peer: NodeId, now: u64, out: &mut Vec<CopyOutput<F>>) {
-        for ((_, of, _), is_valid) in &mut self.checks {
-            *is_valid &= *of != peer;
+        for (of, is_valid) in &mut self.checks {
+            *is_valid &= of.peer != peer;
         }
         let mut asked = Vec::new();
         for (file, a) in &mut self.attempts {
@@ -637,43 +484,29 @@ impl<F: Ord + Clone> PromiseMachine<F> {
         }
         let all = self.promises.iter();
         let all = all.flat_map(|(file, to)| to.iter().map(move |(peer, n)| (file, *peer, *n)));
-        let due = all
-            .filter(|(file, peer, _)| {
-                self.last_inquiry(file, *peer).saturating_add(INQUIRE_MS) <= now
-            })
-            .take(INQUIRIES_MAX);
-        let due: Vec<(F, NodeId, u64)> = due.map(|(f, p, n)| (f.clone(), p, n)).collect();
-        for (file, peer, attempt) in due {
-            self.inquire(peer, file, attempt, now, out);
+        let due = all.filter(|(file, peer, _)| self.is_inquiry_due(file, *peer, INQUIRE_MS, now));
+        let due = due.map(|(file, peer, attempt)| PeerAttempt::new(peer, file, attempt));
+        for of in due.take(INQUIRIES_MAX).collect::<Vec<_>>() {
+            self.inquire(of, now, out);
         }
     }
 
-    fn inquire(
-        &mut self,
-        peer: NodeId,
-        file: F,
-        attempt: u64,
-        now: u64,
-        out: &mut Vec<CopyOutput<F>>,
-    ) {
-        let since = self.since.entry(file.clone()).or_default();
-        since.insert(peer, now);
-        out.push(CopyOutput::Inquire {
-            peer,
-            file,
-            attempt,
-        });
+    fn inquire(&mut self, of: PeerAttempt<F>, now: u64, out: &mut Vec<CopyOutput<F>>) {
+        let since = self.since.entry(of.file.clone()).or_default();
+        since.insert(of.peer, now);
+        out.push(CopyOutput::Inquire(of));
     }
 
-    /// Returns the attempt number of the promise to `peer`, if any.
-    fn promised_attempt(&self, file: &F, peer: NodeId) -> Option<u64> {
-        self.promises.get(file)?.get(&peer).copied()
+    /// Returns the attempt for which the peer has a promise of the file, which may be an earlier one.
+    fn promised_attempt(&self, of: &PeerAttempt<F>) -> Option<u64> {
+        self.promises.get(&of.file)?.get(&of.peer).copied()
     }
 
-    /// Returns the time of a promise's creation or last inquiry.
-    fn last_inquiry(&self, file: &F, peer: NodeId) -> u64 {
+    /// Returns whether `interval` has passed since a promise's creation or last inquiry.
+    fn is_inquiry_due(&self, file: &F, peer: NodeId, interval: u64, now: u64) -> bool {
         let since = self.since.get(file).and_then(|s| s.get(&peer));
-        since.copied().or(self.start).unwrap_or(0)
+        let since = since.copied().or(self.start).unwrap_or(0);
+        since.saturating_add(interval) <= now
     }
 
     fn remove_promise(&mut self, peer: NodeId, file: &F) {

@@ -2,17 +2,9 @@
 
 use super::claims::CopyClaim;
 use super::{NodeCondition, PlacedContent};
+use crate::services::copies::reports::FileTotal;
 
-/// A number of files and objects, with their total length.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ContentTotal {
-    /// The files and objects.
-    pub files: u64,
-    /// Their length.
-    pub bytes: u64,
-}
-
-impl ContentTotal {
+impl FileTotal {
     fn add_if(&mut self, condition: bool, len: u64) {
         if condition {
             self.files += 1;
@@ -25,26 +17,26 @@ impl ContentTotal {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
     /// What the node holds.
-    pub held: ContentTotal,
+    pub held: FileTotal,
     /// What the node is to keep.
-    pub owned: ContentTotal,
+    pub owned: FileTotal,
     /// What the node is to keep and does not hold.
-    pub incoming: ContentTotal,
+    pub incoming: FileTotal,
     /// What the node holds and is not to keep, while it is connected.
-    pub surplus: ContentTotal,
+    pub surplus: FileTotal,
 }
 
 /// How well some content is copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ContentHealth {
     /// All content with a number of copies.
-    pub all: ContentTotal,
+    pub all: FileTotal,
     /// Content with fewer copies on connected nodes than its number.
-    pub under: ContentTotal,
+    pub under: FileTotal,
     /// Content without a copy on a connected node.
-    pub unavailable: ContentTotal,
+    pub unavailable: FileTotal,
     /// Content with fewer owners than its number.
-    pub unplaceable: ContentTotal,
+    pub unplaceable: FileTotal,
 }
 
 /// The content of a cell.
@@ -94,10 +86,9 @@ impl PlacementTally {
             load.surplus
                 .add_if(is_held && !is_owner && conditions[at].is_connected, len);
         }
-        let health = if is_old {
-            &mut self.old
-        } else {
-            &mut self.current
+        let health = match is_old {
+            true => &mut self.old,
+            false => &mut self.current,
         };
         health.all.add_if(true, len);
         health.under.add_if(reachable < copies, len);

@@ -3,15 +3,14 @@
 //! Tasks: one reads a little of each volume every minute. Another repairs at once the packs in which
 //! a read has failed. Both work on blocking threads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 
-use super::{STEP_INTERVAL, ScrubService, step_bytes};
+use super::{PackScrubState, PackScrubber, STEP_INTERVAL, ScrubService, step_bytes};
 use crate::base::id::{Oid, VolumeName};
 use crate::base::jobs;
 use crate::base::readable::format_count;
@@ -23,26 +22,6 @@ use crate::volume::Volume;
 /// The most bytes per second that the background check reads.
 const RATE: f64 = 16e6;
 
-/// What the checks of one volume have found.
-#[derive(Debug, Default)]
-struct PackScrubState {
-    /// The last pack that the background check has read.
-    position: Option<PathBuf>,
-    /// The bytes that the background check may read. Negative after a large pack.
-    allowance: i64,
-    repaired: u64,
-    /// The packs that are still damaged, with the reason.
-    damaged: BTreeMap<PathBuf, String>,
-}
-
-/// The state of the checks of all volumes.
-#[derive(Debug, Default)]
-pub(crate) struct PackScrubber {
-    volumes: Mutex<BTreeMap<VolumeName, PackScrubState>>,
-    /// Signalled when a read has hit a damaged object.
-    pub(crate) read_failed: Arc<Notify>,
-}
-
 /// The outcome of checking some packs.
 #[derive(Debug, Default)]
 pub(crate) struct PackCheckCounts {
@@ -53,40 +32,36 @@ pub(crate) struct PackCheckCounts {
 
 impl PackScrubber {
     fn with_state<T>(&self, volume: &Volume, work: impl FnOnce(&mut PackScrubState) -> T) -> T {
-        work(
-            lock(&self.volumes)
-                .entry(volume.name().clone())
-                .or_default(),
-        )
+        let mut all = lock(&self.volumes);
+        work(all.entry(volume.name().clone()).or_default())
     }
-}
-
-pub(super) async fn check_in_background(service: Arc<ScrubService>) {
-    loop {
-        tokio::time::sleep(STEP_INTERVAL).await;
-        for_each_volume(&service, ScrubService::check_next_packs).await;
-    }
-}
-
-pub(super) async fn repair_after_failed_reads(service: Arc<ScrubService>) {
-    loop {
-        service.packs.read_failed.notified().await;
-        for_each_volume(&service, ScrubService::repair_for_readers).await;
-    }
-}
-
-async fn for_each_volume(service: &Arc<ScrubService>, work: fn(&ScrubService, &Arc<Volume>)) {
-    let all = service.blocking(move |this| {
-        this.volumes
-            .all()
-            .iter()
-            .for_each(|volume| work(this, volume));
-        Ok(())
-    });
-    jobs::try_round("cannot verify the packs", all).await;
 }
 
 impl ScrubService {
+    /// The job that checks some packs every minute.
+    pub(super) async fn check_packs(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(STEP_INTERVAL).await;
+            self.for_each_volume(Self::check_next_packs).await;
+        }
+    }
+
+    /// The job that repairs the packs in which a read has failed.
+    pub(super) async fn repair_packs(self: Arc<Self>) {
+        loop {
+            self.packs.read_failed.notified().await;
+            self.for_each_volume(Self::repair_for_readers).await;
+        }
+    }
+
+    async fn for_each_volume(self: &Arc<Self>, work: fn(&Self, &Arc<Volume>)) {
+        let all = self.blocking(move |this| {
+            this.volumes.all().iter().for_each(|it| work(this, it));
+            Ok(())
+        });
+        jobs::try_round("cannot verify the packs", all).await;
+    }
+
     fn repair_for_readers(&self, volume: &Arc<Volume>) {
         let mut counts = PackCheckCounts::default();
         (volume.repo()).answer_readers(|index| self.check_pack(volume, index, false, &mut counts));
@@ -95,13 +70,8 @@ impl ScrubService {
     /// Retries failed repairs, and checks as many further packs as the allowance covers.
     fn check_next_packs(&self, volume: &Arc<Volume>) {
         let mut packs = repair::list_packs(volume.repo()).unwrap_or_default();
-        let size = |index: &PathBuf| {
-            index
-                .with_extension("pack")
-                .metadata()
-                .map_or(0, |it| it.len())
-        };
-        let earned = i64::try_from(step_bytes(packs.iter().map(size).sum())).unwrap_or(0);
+        let files = (packs.iter()).filter_map(|it| it.with_extension("pack").metadata().ok());
+        let earned = i64::try_from(step_bytes(files.map(|it| it.len()).sum())).unwrap_or(0);
         let (allowance, damaged) = self.packs.with_state(volume, |state| {
             // A random start keeps a node that restarts often from checking the same packs.
             let next = match &state.position {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use super::{content_key, share_node};
 use crate::base::id::NodeId;
-use crate::services::copies::promises::machine::{CopyInput, CopyOutput, PromiseMachine};
+use crate::services::copies::promises::machine::{
+    CopyInput, CopyOutput, PeerAttempt, PromiseMachine,
+};
 use crate::services::copies::rules::claims::{
     ClaimLog, ClaimMap, CopyClaim, KeepStance, MemberClaims,
 };
@@ -474,85 +476,95 @@ impl PlacementWorld {
         let id = self.nodes[at].base.id;
         for output in self.nodes[at].promises.handle(input, self.now) {
             let (to, input) = match output {
-                CopyOutput::Ask {
+                CopyOutput::Ask(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => (
+                }) => (
                     peer,
-                    CopyInput::Asked {
+                    CopyInput::Asked(PeerAttempt {
                         peer: id,
                         file,
                         attempt,
-                    },
+                    }),
                 ),
-                CopyOutput::Answer {
-                    peer,
-                    file,
-                    attempt,
+                CopyOutput::Answer(
+                    PeerAttempt {
+                        peer,
+                        file,
+                        attempt,
+                    },
                     promised,
-                } => (
+                ) => (
                     peer,
-                    CopyInput::Answered {
-                        peer: id,
-                        file,
-                        attempt,
+                    CopyInput::Answered(
+                        PeerAttempt {
+                            peer: id,
+                            file,
+                            attempt,
+                        },
                         promised,
-                    },
+                    ),
                 ),
-                CopyOutput::Release {
+                CopyOutput::Release(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => (
+                }) => (
                     peer,
-                    CopyInput::Released {
+                    CopyInput::Released(PeerAttempt {
                         peer: id,
                         file,
                         attempt,
-                    },
+                    }),
                 ),
-                CopyOutput::Inquire {
+                CopyOutput::Inquire(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => (
+                }) => (
                     peer,
-                    CopyInput::Inquired {
+                    CopyInput::Inquired(PeerAttempt {
                         peer: id,
                         file,
                         attempt,
-                    },
+                    }),
                 ),
-                CopyOutput::ReportAttempt {
-                    peer,
-                    file,
-                    attempt,
+                CopyOutput::ReportAttempt(
+                    PeerAttempt {
+                        peer,
+                        file,
+                        attempt,
+                    },
                     on,
-                } => (
+                ) => (
                     peer,
-                    CopyInput::AttemptStatus {
-                        peer: id,
-                        file,
-                        attempt,
+                    CopyInput::AttemptStatus(
+                        PeerAttempt {
+                            peer: id,
+                            file,
+                            attempt,
+                        },
                         on,
-                    },
+                    ),
                 ),
-                CopyOutput::Check {
+                CopyOutput::Check(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => {
+                }) => {
                     let sound = self.nodes[at].disk.contains(&file)
                         || self.is(PlacementMutant::PromisesUnread);
                     self.feed(
                         at,
-                        CopyInput::Checked {
-                            peer,
-                            file,
-                            attempt,
+                        CopyInput::Checked(
+                            PeerAttempt {
+                                peer,
+                                file,
+                                attempt,
+                            },
                             sound,
-                        },
+                        ),
                     )?;
                     continue;
                 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::services::copies::promises::machine::{
     ATTEMPTS_MAX, CHECKS_MAX, CopyInput, CopyOutput, DropRefusal, INQUIRE_MS, INQUIRIES_MAX,
-    PROMISES_MAX, PromiseMachine, PromiseTable,
+    PROMISES_MAX, PeerAttempt, PromiseMachine, PromiseTable,
 };
 
 type RuleTestFile = u32;
@@ -50,11 +50,11 @@ fn asked(
     now: u64,
 ) -> RuleTestOutputs {
     let peer = id(peer);
-    let input = CopyInput::Asked {
+    let input = CopyInput::Asked(PeerAttempt {
         peer,
         file,
         attempt,
-    };
+    });
     m.handle(input, now)
 }
 
@@ -66,12 +66,14 @@ fn checked(
     sound: bool,
 ) -> RuleTestOutputs {
     let peer = id(peer);
-    let input = CopyInput::Checked {
-        peer,
-        file,
-        attempt,
+    let input = CopyInput::Checked(
+        PeerAttempt {
+            peer,
+            file,
+            attempt,
+        },
         sound,
-    };
+    );
     m.handle(input, 0)
 }
 
@@ -82,12 +84,14 @@ fn answered(
     promised: bool,
     now: u64,
 ) -> RuleTestOutputs {
-    let input = CopyInput::Answered {
-        peer: id(peer),
-        file: F,
-        attempt,
+    let input = CopyInput::Answered(
+        PeerAttempt {
+            peer: id(peer),
+            file: F,
+            attempt,
+        },
         promised,
-    };
+    );
     m.handle(input, now)
 }
 
@@ -96,21 +100,23 @@ fn done(m: &mut RuleTestMachine, file: RuleTestFile, attempt: u64) -> RuleTestOu
 }
 
 fn released(m: &mut RuleTestMachine, peer: u32, attempt: u64) -> RuleTestOutputs {
-    let input = CopyInput::Released {
+    let input = CopyInput::Released(PeerAttempt {
         peer: id(peer),
         file: F,
         attempt,
-    };
+    });
     m.handle(input, 0)
 }
 
 fn attempt_status(m: &mut RuleTestMachine, peer: u32, attempt: u64, on: bool) -> RuleTestOutputs {
-    let input = CopyInput::AttemptStatus {
-        peer: id(peer),
-        file: F,
-        attempt,
+    let input = CopyInput::AttemptStatus(
+        PeerAttempt {
+            peer: id(peer),
+            file: F,
+            attempt,
+        },
         on,
-    };
+    );
     m.handle(input, 0)
 }
 
@@ -128,44 +134,46 @@ fn make_promise(m: &mut RuleTestMachine, peer: u32, file: RuleTestFile, attempt:
 }
 
 fn check(peer: u32, file: RuleTestFile, attempt: u64) -> CopyOutput<RuleTestFile> {
-    CopyOutput::Check {
+    CopyOutput::Check(PeerAttempt {
         peer: id(peer),
         file,
         attempt,
-    }
+    })
 }
 
 fn answer(peer: u32, file: RuleTestFile, attempt: u64, promised: bool) -> CopyOutput<RuleTestFile> {
-    CopyOutput::Answer {
-        peer: id(peer),
-        file,
-        attempt,
+    CopyOutput::Answer(
+        PeerAttempt {
+            peer: id(peer),
+            file,
+            attempt,
+        },
         promised,
-    }
+    )
 }
 
 fn ask(peer: u32, attempt: u64) -> CopyOutput<RuleTestFile> {
-    CopyOutput::Ask {
+    CopyOutput::Ask(PeerAttempt {
         peer: id(peer),
         file: F,
         attempt,
-    }
+    })
 }
 
 fn release(peer: u32, attempt: u64) -> CopyOutput<RuleTestFile> {
-    CopyOutput::Release {
+    CopyOutput::Release(PeerAttempt {
         peer: id(peer),
         file: F,
         attempt,
-    }
+    })
 }
 
 fn inquire(peer: u32, attempt: u64) -> CopyOutput<RuleTestFile> {
-    CopyOutput::Inquire {
+    CopyOutput::Inquire(PeerAttempt {
         peer: id(peer),
         file: F,
         attempt,
-    }
+    })
 }
 
 fn kept(attempt: u64, why: DropRefusal) -> CopyOutput<RuleTestFile> {
@@ -550,13 +558,13 @@ fn inquiry_reports_whether_an_attempt_is_active() {
     start_drop(&mut m, F, 1, 1, &[1]);
     let inquired = |m: &mut RuleTestMachine, file, attempt| {
         let peer = id(1);
-        let input = CopyInput::Inquired {
+        let input = CopyInput::Inquired(PeerAttempt {
             peer,
             file,
             attempt,
-        };
+        });
         match m.handle(input, 0)[..] {
-            [CopyOutput::ReportAttempt { on, .. }] => on,
+            [CopyOutput::ReportAttempt(_, on)] => on,
             ref other => panic!("{other:?}"),
         }
     };
@@ -636,7 +644,7 @@ fn promises_are_bounded_and_inquiries_cover_the_table() {
         let out = m.handle(CopyInput::Tick, second * 1000);
         assert!(out.len() <= INQUIRIES_MAX);
         met.extend(out.into_iter().map(|o| match o {
-            CopyOutput::Inquire { peer, file, .. } => (peer, file),
+            CopyOutput::Inquire(PeerAttempt { peer, file, .. }) => (peer, file),
             other => panic!("{other:?}"),
         }));
     }

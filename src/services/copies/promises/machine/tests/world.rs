@@ -10,7 +10,7 @@ use testkit::SeededRng;
 
 use crate::base::id::NodeId;
 use crate::services::copies::promises::machine::{
-    CopyInput, CopyOutput, PromiseMachine, PromiseTable,
+    CopyInput, CopyOutput, PeerAttempt, PromiseMachine, PromiseTable,
 };
 
 type PromiseSimFile = u8;
@@ -434,11 +434,11 @@ impl PromiseSim {
     }
 
     fn dispatch(&mut self, node: usize, input: CopyInput<PromiseSimFile>) {
-        if let CopyInput::Asked {
+        if let CopyInput::Asked(PeerAttempt {
             peer,
             file,
             attempt,
-        } = &input
+        }) = &input
         {
             let to = self.nodes[node].copies.promises().get(file);
             let old = to.and_then(|to| to.get(peer));
@@ -455,44 +455,48 @@ impl PromiseSim {
         let mut outputs = outputs.into_iter();
         while let Some(output) = outputs.next() {
             match output {
-                CopyOutput::Ask {
+                CopyOutput::Ask(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => {
+                }) => {
                     self.send(
                         node,
                         peer,
-                        CopyInput::Asked {
+                        CopyInput::Asked(PeerAttempt {
                             peer: peer_is,
                             file,
                             attempt,
-                        },
+                        }),
                     );
                     if self.inject_fault(2) {
                         let at = self.now + 5 * SECOND;
-                        let input = CopyInput::Answered {
-                            peer,
-                            file,
-                            attempt,
-                            promised: false,
-                        };
+                        let input = CopyInput::Answered(
+                            PeerAttempt {
+                                peer,
+                                file,
+                                attempt,
+                            },
+                            false,
+                        );
                         self.at(at, PromiseSimEvent::LocalInput(node, run, input));
                     }
                 }
-                CopyOutput::Check {
+                CopyOutput::Check(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => {
+                }) => {
                     // A check observes the state at its start.
                     let sound = self.nodes[node].holds.contains(&file);
-                    let input = CopyInput::Checked {
-                        peer,
-                        file,
-                        attempt,
+                    let input = CopyInput::Checked(
+                        PeerAttempt {
+                            peer,
+                            file,
+                            attempt,
+                        },
                         sound,
-                    };
+                    );
                     let at = self.now + self.random_delay();
                     self.at(at, PromiseSimEvent::LocalInput(node, run, input));
                 }
@@ -511,12 +515,14 @@ impl PromiseSim {
                     self.at(at, event);
                     return;
                 }
-                CopyOutput::Answer {
-                    peer,
-                    file,
-                    attempt,
+                CopyOutput::Answer(
+                    PeerAttempt {
+                        peer,
+                        file,
+                        attempt,
+                    },
                     promised,
-                } => {
+                ) => {
                     self.seen.promised += u64::from(promised);
                     if promised && self.plan.forgotten > 0 && self.inject_fault(20) {
                         let at = self.now + self.rng.below(SECOND / 4);
@@ -525,12 +531,14 @@ impl PromiseSim {
                     self.send(
                         node,
                         peer,
-                        CopyInput::Answered {
-                            peer: peer_is,
-                            file,
-                            attempt,
+                        CopyInput::Answered(
+                            PeerAttempt {
+                                peer: peer_is,
+                                file,
+                                attempt,
+                            },
                             promised,
-                        },
+                        ),
                     );
                 }
                 CopyOutput::Proceed { file, attempt } => {
@@ -552,49 +560,53 @@ impl PromiseSim {
                         PromiseSimEvent::ExecuteDrop(node, run, file),
                     );
                 }
-                CopyOutput::Release {
+                CopyOutput::Release(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => self.send(
+                }) => self.send(
                     node,
                     peer,
-                    CopyInput::Released {
+                    CopyInput::Released(PeerAttempt {
                         peer: peer_is,
                         file,
                         attempt,
-                    },
+                    }),
                 ),
-                CopyOutput::Inquire {
+                CopyOutput::Inquire(PeerAttempt {
                     peer,
                     file,
                     attempt,
-                } => {
+                }) => {
                     self.seen.inquired += 1;
                     self.send(
                         node,
                         peer,
-                        CopyInput::Inquired {
+                        CopyInput::Inquired(PeerAttempt {
+                            peer: peer_is,
+                            file,
+                            attempt,
+                        }),
+                    );
+                }
+                CopyOutput::ReportAttempt(
+                    PeerAttempt {
+                        peer,
+                        file,
+                        attempt,
+                    },
+                    on,
+                ) => self.send(
+                    node,
+                    peer,
+                    CopyInput::AttemptStatus(
+                        PeerAttempt {
                             peer: peer_is,
                             file,
                             attempt,
                         },
-                    );
-                }
-                CopyOutput::ReportAttempt {
-                    peer,
-                    file,
-                    attempt,
-                    on,
-                } => self.send(
-                    node,
-                    peer,
-                    CopyInput::AttemptStatus {
-                        peer: peer_is,
-                        file,
-                        attempt,
                         on,
-                    },
+                    ),
                 ),
                 CopyOutput::Kept { file, .. } => {
                     self.seen.kept += 1;

@@ -1,0 +1,130 @@
+//! Fetches the content of the objects that this node is to keep while they have no number of copies.
+//!
+//! Tasks: one job, which also copies the catalogs and sleeps while nothing changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use tokio::time::sleep;
+
+use super::KeepService;
+use crate::base::config::KeepPolicy;
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::VolumeName;
+use crate::base::jobs;
+use crate::network::feed::FeedCursor;
+use crate::services::blocking::Blocking;
+use crate::services::objects::GOSSIP_KEY;
+use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::storage::chunk::Sha256;
+use crate::volume::VolumeResult;
+
+/// Prefix of a gossip key for each volume with objects. A volume without commits is not announced
+/// in any other way.
+const VOLUME_KEY_PREFIX: &str = "objects/";
+/// The objects that are looked up at once.
+const CONCURRENCY: usize = 8;
+/// Pause before failed work is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+impl KeepService {
+    /// Runs until the node stops.
+    pub(crate) async fn fetch_objects(self: Arc<Self>) {
+        let (mut examined, mut wanted) = (FeedCursor::default(), Vec::new());
+        // Without a number of copies, this job fetches the objects. With one, the placement does.
+        let fetches_objects =
+            || self.roles.cell_copies() == CopyNumber::All && !self.roles.is_going();
+        let mut is_fetching = fetches_objects();
+        loop {
+            let is_complete =
+                self.objects.copy_changed_catalogs().await & self.share_volume_names().await;
+            if !std::mem::replace(&mut is_fetching, fetches_objects()) && is_fetching {
+                examined = FeedCursor::default();
+            }
+            while examined != self.objects.catalog.end() {
+                self.passes.request_pass();
+                let page = self.objects.catalog.page_after(examined);
+                examined = page.next;
+                if is_fetching && self.roles.shown_keep_policy() == KeepPolicy::All {
+                    let entries = page.entries.into_iter();
+                    wanted.extend(entries.filter(|it| it.fate != ObjectFate::Deleted));
+                }
+            }
+            if let Some(peers) = self.members.peers().filter(|_| !examined.is_at_start())
+                && let Err(error) = peers.set_state(GOSSIP_KEY, &examined.to_string())
+            {
+                jobs::note_error("cannot gossip the object catalog", error);
+            }
+            wanted = self.request_objects(wanted).await;
+            jobs::note_run();
+            tokio::select! {
+                () = self.objects.sync.changed.notified() => {}
+                () = sleep(RETRY_INTERVAL), if !is_complete || !wanted.is_empty() => {}
+            }
+        }
+    }
+
+    /// Gossips the names of the volumes that have only objects, and opens those of other members.
+    /// Returns false if a volume has to be tried again.
+    async fn share_volume_names(&self) -> bool {
+        let Some(peers) = self.members.peers() else {
+            return false;
+        };
+        let mut is_complete = true;
+        for volume in self.volumes.all() {
+            let (name, catalog) = (volume.name(), &self.objects.catalog);
+            let key = format!("{VOLUME_KEY_PREFIX}{name}");
+            if volume.view().heads.is_empty()
+                && peers.own_state(&key).is_none()
+                && !catalog.batch_after(name, None).is_empty()
+            {
+                is_complete &= peers.set_state(&key, "").is_ok();
+            }
+        }
+        for (peer, state) in peers.states() {
+            let parse = |key: &String| key.strip_prefix(VOLUME_KEY_PREFIX)?.parse().ok();
+            let names: Vec<VolumeName> = state.keys().filter_map(parse).collect();
+            for name in names {
+                if self.volumes.get(&name).is_none()
+                    && self.members.may_write(peer)
+                    && self.roles.hosts_volume(self.members.id(), &name)
+                {
+                    is_complete &= self.volumes.follows(&name, peer)
+                        && (self.volumes.blocking(move |it| it.open(&name)).await).is_ok();
+                    self.passes.request_pass();
+                }
+            }
+        }
+        is_complete
+    }
+
+    /// Starts the downloads of objects. Returns the objects that no connected member knows.
+    async fn request_objects(self: &Arc<Self>, entries: Vec<CatalogEntry>) -> Vec<CatalogEntry> {
+        let volumes = &self.volumes.all();
+        let request = |entry: CatalogEntry| async move {
+            let volume = volumes.iter().find(|it| entry.is_in(it.name()))?.clone();
+            if self.objects.catalog.entry(volume.name(), &entry.sha256) != Some(entry)
+                || !self.keeps_all_objects(&volume)
+            {
+                return Some(());
+            }
+            let learned = self.objects.learn_manifest(&volume, Sha256(entry.sha256));
+            learned.await.ok()?;
+            let start = move |this: &Arc<Self>| -> VolumeResult<()> {
+                let head = this.objects.object_head(&volume, entry.sha256)?;
+                if let Some(head) = head.filter(|head| !volume.is_retained(head)) {
+                    // An earlier deletion of the object has left the mark.
+                    volume.unmark_cached(&[head])?;
+                    this.transfers.keep(volume.name(), vec![(head, None)]);
+                }
+                Ok(())
+            };
+            self.blocking(move |this| Ok(start(this))).await.ok()?.ok()
+        };
+        let attempt = |entry| async move { request(entry).await.is_none().then_some(entry) };
+        let attempts = futures::stream::iter(entries).map(attempt);
+        let failed: Vec<_> = attempts.buffer_unordered(CONCURRENCY).collect().await;
+        failed.into_iter().flatten().collect()
+    }
+}
