@@ -323,7 +323,7 @@ impl LocalCell {
     /// Makes a commit that differs from all earlier ones.
     pub(crate) fn commit(&self, parent: Option<Oid>, tree: Oid) -> Oid {
         let author = git_commit::identity("A", "a@example.invalid", 1_700_000_000);
-        let message = format!("{}\n", self.objects.len()).into_bytes();
+        let message = format!("{}\n", self.objects.count()).into_bytes();
         let commit = GitCommit {
             tree,
             parents: Vec::from_iter(parent),

@@ -46,6 +46,7 @@ pub mod record_file;
 pub mod ref_name;
 pub mod ref_update;
 pub mod retention_policy;
+pub mod secret_text;
 pub mod sha256;
 pub mod size;
 pub mod stamp;

@@ -126,6 +126,29 @@ fn check_local_files(cell: &Cell) -> StepResult {
     Ok(())
 }
 
+/// Checks that no job on which the safety of content depends has ended or panicked.
+fn check_jobs(cell: &Cell, node: Node) -> StepResult {
+    let jobs = &cell.status(node).0["jobs"];
+    let names = [
+        "replication",
+        "transfers",
+        "placement",
+        "promises",
+        "handover",
+        "expiry",
+        "mirrors",
+    ];
+    let runs =
+        |name: &&str| (items(jobs).iter()).any(|it| it["name"] == *name && it["panics"] == 0);
+    match names.into_iter().find(|it| !runs(it)) {
+        Some(name) => violate(
+            &format!("the job {name} has failed"),
+            format!("n{node}: {jobs}"),
+        ),
+        None => Ok(()),
+    }
+}
+
 /// Returns what all members must agree on, or `None` while the node has work to do.
 fn read_agreement(cell: &Cell, node: Node) -> Option<Value> {
     let (status, volume) = cell.status(node);
@@ -172,6 +195,7 @@ pub(super) fn settle(cell: &mut Cell) -> StepResult {
         let evidence = statuses.collect::<Vec<_>>().join("\n");
         return violate("the nodes do not converge", evidence);
     };
+    members.iter().try_for_each(|it| check_jobs(cell, *it))?;
     cell.ledger.settle(policy);
     cell.has_new_number = false;
     resolve_doubts(cell);

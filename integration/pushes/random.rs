@@ -110,7 +110,10 @@ impl PushSequence {
             let path = &paths[self.below(paths.len())];
             match self.below(3) {
                 0 => files.remove(path),
-                _ => files.insert(path.clone(), format!("{path} {}", self.cell.objects.len())),
+                _ => files.insert(
+                    path.clone(),
+                    format!("{path} {}", self.cell.objects.count()),
+                ),
             };
         }
         self.cell.commit(parent, self.cell.tree(&files))

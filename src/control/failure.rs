@@ -128,6 +128,12 @@ impl CommandError {
     }
 }
 
+impl From<std::io::Error> for CommandError {
+    fn from(error: std::io::Error) -> Self {
+        Self::failed(error)
+    }
+}
+
 /// The result of a command or control request.
 pub type CommandResult<T> = Result<T, CommandError>;
 

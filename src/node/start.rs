@@ -8,7 +8,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
-
 use super::{NodeInner, VolumeName, restart};
 use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
@@ -95,7 +94,7 @@ async fn serve(
         inherited_volumes: inherited.volumes,
     })?;
     config.jobs = services.jobs.clone();
-    config.refuses_first_release = services.retention.state.has_removals();
+    config.refuses_first_release = services.retention.pruner.state.has_removals.clone();
     let node = Arc::new(NodeInner {
         services,
         folders,
@@ -186,7 +185,6 @@ async fn start_services(
         tokens: node.tokens.clone(),
         members: node.members.clone(),
         volumes: node.volumes.clone(),
-        retention: node.retention.clone(),
         approval: node.approval.clone(),
     });
     let large_files = Arc::new(LfsBackend {
@@ -207,7 +205,7 @@ async fn start_services(
     // After `cellfs restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
     if was_off && node.options.join.is_empty() {
-        node.retention.catch_up_on_purges(readiness).await;
+        node.retention.tracker.catch_up_on_purges(readiness).await;
     }
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
@@ -230,7 +228,7 @@ async fn start_services(
     } else {
         reconnect_at_start(node, readiness).await?;
         if was_off && !node.options.join.is_empty() {
-            node.retention.catch_up_on_purges(readiness).await;
+            node.retention.tracker.catch_up_on_purges(readiness).await;
         }
     }
     if let Some(dir) = dir.clone() {
@@ -282,10 +280,10 @@ async fn restart_if_requested(
 /// Opens the volumes on disk and the volume to mount.
 async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<()> {
     let dir = node.volumes.dir();
-    crate::base::durable::create_dirs(&dir).map_err(CommandError::failed)?;
+    crate::base::durable::create_dirs(&dir)?;
     let mut names = vec![volume.clone()];
-    for e in std::fs::read_dir(&dir).map_err(CommandError::failed)? {
-        let name = e.map_err(CommandError::failed)?.file_name();
+    for e in std::fs::read_dir(&dir)? {
+        let name = e?.file_name();
         if let Some(n) = name.to_str().and_then(|n| n.parse::<VolumeName>().ok()) {
             names.push(n);
         }
@@ -355,7 +353,8 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
                 tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");
             }
         }
-        n.retention.save_retention_ledger();
+        n.retention.presence.save_retention_ledger();
+n.retention.clocks.save_times(true);
         Ok(())
     });
     if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {

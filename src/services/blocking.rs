@@ -18,6 +18,16 @@ pub(crate) trait Blocking: Clone + Send + 'static {
             done.map_err(|e| CommandError::bug(format!("a task died: {e}")))?
         }
     }
+
+    /// Like [`Self::blocking`], for work that also needs a shared value, such as a volume.
+    fn blocking_with<V: Send + Sync + 'static, T: Send + 'static>(
+        &self,
+        shared: &Arc<V>,
+        work: impl FnOnce(&Self, &Arc<V>) -> CommandResult<T> + Send + 'static,
+    ) -> impl Future<Output = CommandResult<T>> + Send {
+        let shared = shared.clone();
+        self.blocking(move |this| work(this, &shared))
+    }
 }
 
 impl<S: Send + Sync + 'static> Blocking for Arc<S> {}

@@ -9,11 +9,12 @@
 pub mod commands;
 pub mod entry;
 pub mod log;
-pub(crate) mod render;
+mod readers;
+mod render;
 pub mod reports;
-pub(crate) mod runs;
-pub(crate) mod segment;
-pub(crate) mod sightings;
+mod runs;
+mod segment;
+mod sightings;
 #[cfg(test)]
 mod tests;
 pub mod tracker;
@@ -27,22 +28,19 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::commands::{EventQuery, START_CURSOR};
-use self::entry::{CursorError, EventCursor, EventLogEntry, LoggedHeads, VolumeTransition};
-use self::log::{EVENT_LOG_BYTES_MAX, EventLog, EventLogError, NumberedEntry};
-use self::reports::EventPage;
-use self::sightings::is_reported_key;
+use self::entry::{CursorError, EventLogEntry, LoggedHeads, VolumeTransition};
+use self::log::{EVENT_LOG_BYTES_MAX, EventLog};
 use self::tracker::MemberTracker;
-use crate::base::access::AccessGrant;
 use crate::base::config::NodeOptions;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::{clock, jobs};
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::failure::CommandError;
 use crate::network::peers::PeerEvent;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
-use crate::services::members::state_keys::is_mirror_key;
+use crate::services::members::state_keys::{DISK_KEY, ENTRY_PREFIX, VERSION_KEY, is_mirror_key};
+use crate::services::roles::tags;
 use crate::services::volumes::VolumeService;
 use crate::volume::{Volume, VolumeResult};
 
@@ -54,16 +52,17 @@ const READ_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often an idle node measures its disk.
 const IDLE_CHECK: Duration = Duration::from_secs(30);
-/// The longest wait of one query, which is below the timeout of the control client.
-const WAIT_MAX: Duration = Duration::from_secs(100);
+
 /// More commits than this, arriving at once, become a single event.
 const LISTED_COMMITS_MAX: usize = 10_000;
-/// Entries read from the log at once.
-const PAGE_ENTRIES_MAX: usize = 256;
+
 /// Half of the control connections, so that watchers cannot lock other commands out.
 const WATCHERS_MAX: usize = crate::control::CONNECTIONS_MAX / 2;
 /// Readers that compute paths at the same time.
 const RENDERERS_MAX: usize = 2;
+
+/// The keys that make up the state in a member event, beside the entries of `cellfs kv`.
+const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
 
 /// Logs what happens in the cell, and serves the readers of the log.
 pub(crate) struct EventService {
@@ -268,91 +267,6 @@ impl EventService {
         }
         appended.map(|()| log)
     }
-
-    /// Returns the cursor that `since` stands for, and the next entries. Blocking.
-    fn read_entries(
-        &self,
-        since: Option<&str>,
-    ) -> Result<(EventCursor, Vec<NumberedEntry>), EventLogError> {
-        let given = since.filter(|text| *text != START_CURSOR);
-        let given = given.map(str::parse::<EventCursor>).transpose()?;
-        let mut recorder = lock(&self.state.recorder);
-        let log = self.log_changes(&mut recorder)?;
-        let cursor = match (given, since) {
-            (Some(cursor), _) => cursor,
-            (None, Some(_)) => log.start(),
-            (None, None) => log.sync()?,
-        };
-        Ok((cursor, log.read(cursor, PAGE_ENTRIES_MAX)?))
-    }
-
-    /// Answers a query of `cellfs watch`.
-    pub(crate) async fn watch_events(
-        self: &Arc<Self>,
-        query: EventQuery,
-    ) -> CommandResult<EventPage> {
-        let _slot = self.state.watchers.try_acquire().map_err(|_| {
-            CommandError::failed(format!("the node serves at most {WATCHERS_MAX} watchers"))
-                .hint("end another `cellfs watch`, or use GET /v1/events")
-        })?;
-        if query.volume.is_some() && query.since.is_none() {
-            self.volumes.require(query.volume.clone())?;
-        }
-        let page = self.next_events(query, None).await;
-        page.map_err(|error| match self.stop.is_cancelled() {
-            // With this code, `cellfs watch` waits for the next start.
-            true => CommandError::new(CommandExitCode::Unreachable, "the node is stopping"),
-            false => error.into(),
-        })
-    }
-
-    /// Returns the events that a query selects and a token may see, waiting for the first one.
-    pub(crate) async fn next_events(
-        self: &Arc<Self>,
-        mut query: EventQuery,
-        grant: Option<AccessGrant>,
-    ) -> Result<EventPage, EventQueryError> {
-        let deadline = Instant::now() + Duration::from_secs(query.wait_s).min(WAIT_MAX);
-        let mut changes = self.subscribe();
-        loop {
-            let next_read = *lock(&self.state.next_read);
-            sleep_until(next_read).await;
-            changes.mark_unchanged();
-            let (asked, grant) = (query.clone(), grant.clone());
-            let turn = self.state.renderers.acquire().await;
-            let read = self.blocking(move |this| {
-                let read = this.read_entries(asked.since.as_deref());
-                Ok(read.map(|(cursor, entries)| {
-                    let page = render::render_page(this, &asked, grant.as_ref(), cursor, &entries);
-                    (page, entries.is_empty())
-                }))
-            });
-            let read = read.await?;
-            drop(turn);
-            let (page, is_at_end) = match (read, &query.since) {
-                (Ok(read), _) => read,
-                (Err(EventLogError::Cursor(why)), _) => return Err(EventQueryError::Cursor(why)),
-                (Err(error), None) => return Err(CommandError::failed(error).into()),
-                // A reader with a cursor outlasts a full disk. The task signals the recovery.
-                (Err(error), Some(since)) => {
-                    tracing::debug!(%error, "a reader of events waits");
-                    let (events, cursor) = (Vec::new(), since.clone());
-                    (EventPage { events, cursor }, true)
-                }
-            };
-            if !page.events.is_empty() || query.since.is_none() || Instant::now() >= deadline {
-                return Ok(page);
-            }
-            query.since = Some(page.cursor.clone());
-            if is_at_end {
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    () = sleep_until(deadline) => return Ok(page),
-                    () = self.stop.cancelled() => return Ok(page),
-                }
-            }
-        }
-    }
 }
 
 /// Returns the entries that lead from the heads `logged` to the volume's view.
@@ -381,4 +295,13 @@ fn volume_entries(volume: &Volume, logged: LoggedHeads) -> VolumeResult<Vec<Even
     }
     entries.push(EventLogEntry::View(whole));
     Ok(entries)
+}
+
+/// Returns whether a change of a gossip key can cause an event.
+pub(crate) fn is_reported_key(key: &str) -> bool {
+    key == DISK_KEY || is_event_state(key)
+}
+
+fn is_event_state(key: &str) -> bool {
+    STATE_KEYS.contains(&key) || key.starts_with(ENTRY_PREFIX)
 }

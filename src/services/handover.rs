@@ -1,16 +1,15 @@
 //! Gives everything that this node holds to other members, while the node drains or leaves.
 //!
-//! The job runs on the node that goes, because only that node knows all of its volumes and content.
-//! It repeats a `pass` until the node stays again. Commands `wait` for a pass that finds nothing
-//! left.
+//! `job` and `pass` run on the node that goes, and `take` on the nodes that stay. `losses` and
+//! `last_copies` deal with a node that goes without a handover.
 //!
 //! Invariant: a node that is going promises nothing, so two nodes cannot rely on each other.
-//! Tasks: one, which sleeps while the node stays.
 
 pub(crate) mod availability;
 pub mod commands;
-pub(crate) mod forget;
+mod forget;
 pub(crate) mod holdings;
+mod job;
 pub(crate) mod last_copies;
 pub(crate) mod leave;
 pub(crate) mod losses;
@@ -24,265 +23,75 @@ pub(crate) mod take;
 mod tests;
 pub(crate) mod wire;
 
-use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-
-use self::reports::HandoverProgress;
-use self::rules::{HandoverGoal, HandoverWait, PassEnd, WaitVerdict};
-use self::survivors::list_survivors;
-use self::wire::HandoverRequest;
-use crate::base::config::NodeOptions;
-use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::jobs;
+use self::availability::AvailabilityCheck;
+use self::holdings::HoldingFinder;
+use self::last_copies::LastCopyGuard;
+use self::leave::LeaveService;
+use self::losses::LossFinder;
+use self::pass::ContentGiver;
+use self::take::ContentTaker;
+use self::wire::{
+    CommitsRequest, HandoverRequest, HoldingsRequest, LossesRequest, TakeAnswer, TakeOffer,
+    UnavailableRequest,
+};
 use crate::base::jobs::Jobs;
-use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::peers::PeerEvent;
-use crate::network::transfer::TransferService;
+use crate::control::failure::CommandResult;
+use crate::network::request::{JsonText, RequestTable};
 use crate::services::blocking::Blocking;
-use crate::services::copies::keep::KeepService;
-use crate::services::copies::pass_trigger::PassTrigger;
-use crate::services::copies::placement::PlacementService;
-use crate::services::copies::promises::PromiseService;
-use crate::services::copies::promises::book::PromiseBook;
-use crate::services::copies::scrub::ScrubService;
-use crate::services::inventory::kinds::CopyHolding;
-use crate::services::inventory::{InventoryService, own_holding};
 use crate::services::members::MemberService;
-use crate::services::objects::ObjectService;
-use crate::services::replication::ReplicationService;
-use crate::services::retention::RetentionService;
-use crate::services::roles::RoleService;
-use crate::services::settings::SettingsService;
-use crate::services::volumes::{MountedFolders, VolumeService};
+use crate::services::volumes::VolumeService;
 
-/// The pause between two passes while a command waits, and while none does.
-const PASS_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
-/// The pause between two questions of a waiting command.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A command counts as waiting for this long after its last question.
-const AWAITED_TIME: Duration = Duration::from_secs(60);
-
-/// Gives this node's content away before it goes, and takes that of other nodes.
+/// The parts of a handover, on the side that goes and on the side that stays.
 pub(crate) struct HandoverService {
-    pub(crate) options: Arc<NodeOptions>,
-    pub(crate) stop: CancellationToken,
     pub(crate) members: Arc<MemberService>,
-    pub(crate) settings: Arc<SettingsService>,
-    pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) objects: Arc<ObjectService>,
-    pub(crate) inventory: Arc<InventoryService>,
-    pub(crate) keep: Arc<KeepService>,
-    pub(crate) promises: Arc<PromiseService>,
-    pub(crate) placement: Arc<PlacementService>,
-    pub(crate) scrub: Arc<ScrubService>,
-    pub(crate) replication: Arc<ReplicationService>,
-    pub(crate) retention: Arc<RetentionService>,
-    pub(crate) transfers: TransferService,
-    pub(crate) passes: Arc<PassTrigger>,
-    pub(crate) promise_book: Arc<PromiseBook>,
-    pub(crate) folders: Arc<dyn MountedFolders>,
-    pub(crate) state: HandoverState,
-}
-
-/// The state of a node's handover.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct HandoverStatus {
-    passes_begun: u64,
-    /// The number and the end of the latest pass. Progress in the next pass makes it `Advanced`.
-    finished: Option<(u64, PassEnd)>,
-    progress: HandoverProgress,
-}
-
-/// The node's state for its handover.
-#[derive(Debug, Default)]
-pub(crate) struct HandoverState {
-    /// Set when `cellfs leave` begins. A copy may have rotted since a drain got its promise.
-    needs_new_promises: AtomicBool,
-    wake: Notify,
-    /// When a command last asked for the state.
-    asked: Mutex<Option<Instant>>,
-    status: Mutex<HandoverStatus>,
-    /// Signalled when a member has left, is forgotten, or has joined.
-    members_changed: Notify,
-    availability: availability::AvailabilityCache,
-}
-
-impl HandoverState {
-    fn is_awaited(&self) -> bool {
-        lock(&self.asked).is_some_and(|at| at.elapsed() < AWAITED_TIME)
-    }
+    pub(crate) holdings: Arc<HoldingFinder>,
+    pub(crate) taker: Arc<ContentTaker>,
+    pub(crate) losses: Arc<LossFinder>,
+    pub(crate) last_copies: Arc<LastCopyGuard>,
+    pub(crate) availability: Arc<AvailabilityCheck>,
+    pub(crate) giver: Arc<ContentGiver>,
+    pub(crate) leaving: Arc<LeaveService>,
 }
 
 impl HandoverService {
-    /// Starts or ends the handover of a node that leaves. Returns the previous value.
-    pub(crate) fn set_leaving(&self, is_leaving: bool) -> bool {
-        let before = self
-            .roles
-            .is_handing_over
-            .swap(is_leaving, Ordering::SeqCst);
-        self.state
-            .needs_new_promises
-            .fetch_or(is_leaving && !before, Ordering::SeqCst);
-        self.state.wake.notify_one();
-        before
+    /// Starts the jobs that hand content over and that look for last copies.
+    pub(crate) fn start(&self, jobs: &Jobs) {
+        jobs.spawn_for("handover", &self.giver, ContentGiver::run);
+        jobs.spawn_for("last-copies", &self.last_copies, LastCopyGuard::guard);
     }
 
-    /// Wakes the search for [`last_copies`] if an event may mean that a member has gone or is back.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
-        if matches!(
-            event,
-            PeerEvent::Left { .. } | PeerEvent::Joined { .. } | PeerEvent::Lagged { .. }
-        ) {
-            self.state.members_changed.notify_one();
-        }
-    }
-}
-
-/// The copies for which other members have given their promises.
-#[derive(Debug, Default)]
-struct HandedCopies {
-    /// The members at that time. When one of them goes, its promises are worth nothing.
-    members: Vec<NodeId>,
-    heads: HashSet<(VolumeName, Oid)>,
-    /// The members that have verified their git objects of a volume.
-    verifiers: HashSet<(VolumeName, NodeId)>,
-}
-
-/// Returns the state of this node's handover, and hastens the next pass.
-pub(crate) fn own_status(service: &HandoverService) -> HandoverStatus {
-    *lock(&service.state.asked) = Some(Instant::now());
-    service.state.wake.notify_one();
-    lock(&service.state.status).clone()
-}
-
-/// Returns a warning for `cellfs status` while this node keeps nothing.
-pub(crate) fn describe_drain(service: &HandoverService) -> Option<String> {
-    service.roles.is_draining(service.members.id()).then(|| {
-        let name = &service.options.name;
-        format!(
-            "this node is draining and keeps no large content; undo: cellfs drain {name} --cancel"
-        )
-    })
-}
-
-/// Starts the jobs that hand content over and that look for last copies.
-pub(crate) fn start(service: &Arc<HandoverService>, jobs: &Jobs) {
-    jobs.spawn_for("handover", service, run);
-    jobs.spawn_for("last-copies", service, last_copies::run);
-}
-
-async fn run(service: Arc<HandoverService>) {
-    let (state, mut settings) = (&service.state, service.settings.watch());
-    let mut handed: Option<Mutex<HandedCopies>> = None;
-    loop {
-        if service.roles.is_going() {
-            let listing_time =
-                jobs::round(pass::run_pass(&service, handed.get_or_insert_default())).await;
-            sleep(PASS_PAUSES[0].max(listing_time * 2)).await;
-        } else if handed.take().is_some() {
-            lock(&state.status).finished = None;
-            lock(&state.status).progress = HandoverProgress::default();
-            let resumed = service.blocking(|this| resume_keeping(this));
-            jobs::try_round("cannot take back the copies of a cancelled drain", resumed).await;
-        }
-        tokio::select! {
-            () = state.wake.notified() => {}
-            Ok(()) = settings.changed() => {}
-            () = sleep(PASS_PAUSES[1]), if handed.is_some() => {}
-        }
-    }
-}
-
-/// Retains again what a cancelled handover has left in the cache. The node then drops what its own
-/// rules do not keep. Blocking.
-fn resume_keeping(service: &HandoverService) -> CommandResult<()> {
-    service.objects.sync.changed.notify_one();
-    for volume in service.volumes.all() {
-        let items = list_survivors(service, &volume)?;
-        if !service.keep.keeps_all_objects(&volume) {
-            continue;
-        }
-        for head in items.iter().filter_map(|it| it.head) {
-            let _eviction_guard = volume.block_eviction();
-            if own_holding(&volume, &head) == CopyHolding::Cached {
-                volume.mark_retained(&head).map_err(CommandError::failed)?;
-            }
-        }
-    }
-    service.passes.request_pass();
-    Ok(())
-}
-
-/// Returns the state of a member's handover, or `None` if the member cannot be asked.
-async fn status_of(service: &HandoverService, subject: NodeId) -> Option<HandoverStatus> {
-    match subject == service.members.id() {
-        true => Some(own_status(service)),
-        false => Some(
-            service
-                .members
-                .call(subject, &HandoverRequest)
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, peer, it: HoldingsRequest| async move {
+            let verifies = it.verifies && this.members.may_write(peer);
+            let list = move |this: &Arc<Self>| {
+                Ok(this.holdings.list_own(&it.volume, &it.contents, verifies))
+            };
+            this.blocking(list).await
+        });
+        table.serve(self, |this, peer, offer: TakeOffer| async move {
+            let answer = this.taker.take_content(peer, offer).await;
+            CommandResult::Ok(answer.unwrap_or_else(|error| TakeAnswer::Refused(error.what)))
+        });
+        table.serve(self, |this, peer, it: CommitsRequest| async move {
+            this.taker
+                .confirm_commits(peer, it.volume, (it.heads, it.verifies))
                 .await
-                .ok()?
-                .0,
-        ),
-    }
-}
-
-/// Returns the progress of a member's handover, or `None` if the member cannot be asked.
-pub(crate) async fn progress_of(
-    service: &HandoverService,
-    subject: NodeId,
-) -> Option<HandoverProgress> {
-    Some(status_of(service, subject).await?.progress)
-}
-
-/// Waits until other members have promised to keep everything that `subject` holds. The error says
-/// what is in the way.
-pub(crate) async fn wait(
-    service: &HandoverService,
-    subject: NodeId,
-    goal: HandoverGoal,
-) -> Result<(), String> {
-    let (name, began) = (service.members.name_of(subject), Instant::now());
-    let (mut wait, mut linked) = (HandoverWait::new(goal), Vec::new());
-    loop {
-        let before = std::mem::replace(&mut linked, service.members.connected());
-        if before.iter().any(|it| !linked.contains(it)) {
-            wait.note_lost_link();
-        }
-        if subject != service.members.id() && service.members.predates_inventory(subject) {
-            return Err(format!(
-                "{name} runs an older release, which cannot tell what it holds; upgrade it first"
-            ));
-        }
-        let status = status_of(service, subject).await;
-        if !(service.roles.is_draining(subject)
-            || subject == service.members.id() && service.roles.is_going())
-        {
-            return Err("the drain was cancelled, or the node is no longer a member".to_owned());
-        }
-        let now_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let passes = status.as_ref().map(|it| (it.passes_begun, it.finished));
-        match (wait.observe(passes, now_ms), status) {
-            (WaitVerdict::Done, _) => return Ok(()),
-            (WaitVerdict::Wait, _) => sleep(POLL_INTERVAL).await,
-            (WaitVerdict::Stuck, Some(status)) => return Err(status.progress.obstacles.join("; ")),
-            (WaitVerdict::Stuck, None) => {
-                return Err(format!(
-                    "{name} is unreachable, so nobody knows what it holds; start it, or give its \
-                     content up with `cellfs forget {name}`"
-                ));
-            }
-        }
+        });
+        table.serve(self, |this, _, HandoverRequest| async move {
+            CommandResult::Ok(JsonText(this.giver.own_status()))
+        });
+        table.serve(self, |this, _, LossesRequest(subject, volume)| async move {
+            this.losses
+                .list_in_own_volumes(subject, volume)
+                .await
+                .map(JsonText)
+        });
+        table.serve(self, |this, _, UnavailableRequest(volume)| async move {
+            let found = this.availability.search().await?;
+            CommandResult::Ok(found.get(&volume).and_then(|it| it.unavailable.clone()))
+        });
     }
 }

@@ -4,12 +4,12 @@
 //! and why they lack commits.
 
 pub mod commands;
-pub(crate) mod metrics;
+mod metrics;
 pub mod reports;
-pub(crate) mod status;
+mod status;
 #[cfg(test)]
 mod tests;
-pub(crate) mod traffic;
+mod traffic;
 
 use std::sync::Arc;
 
@@ -24,15 +24,16 @@ use crate::services::blocking::Blocking;
 use crate::services::copies::placement::PlacementService;
 use crate::services::copies::scrub::ScrubService;
 use crate::services::events::EventService;
+use crate::services::handover::availability::AvailabilityCheck;
 use crate::services::handover::reports::HealthColor::{Red, Yellow};
 use crate::services::handover::reports::{HealthColor, HealthReason};
-use crate::services::handover::{HandoverService, availability};
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::gossiped_disk;
 use crate::services::mirrors::MirrorService;
 use crate::services::replication::ReplicationService;
 use crate::services::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
-use crate::services::retention::RetentionService;
+use crate::services::retention::clocks::ClockWatch;
+use crate::services::roles::RoleService;
 use crate::services::volumes::{MountedFolders, VolumeService};
 
 /// Reasons in one report.
@@ -44,14 +45,15 @@ const FULL_BELOW_BYTES: u64 = 1 << 20;
 pub(crate) struct HealthService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) events: Arc<EventService>,
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) mirrors: Arc<MirrorService>,
-    pub(crate) retention: Arc<RetentionService>,
-    pub(crate) handover: Arc<HandoverService>,
+    pub(crate) clocks: Arc<ClockWatch>,
+    pub(crate) availability: Arc<AvailabilityCheck>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) jobs: Jobs,
@@ -69,7 +71,7 @@ impl HealthService {
     /// Returns the node's health within a few seconds.
     pub(crate) async fn health(self: &Arc<Self>) -> CommandResult<HealthReport> {
         let mut reasons = self.blocking(|this| Ok(this.local_reasons())).await?;
-        reasons.extend(availability::list_reasons(&self.handover).await?);
+        reasons.extend(self.availability.list_reasons().await?);
         reasons.extend(self.stall_reasons().await?);
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.status));
         reasons.truncate(REASONS_MAX);

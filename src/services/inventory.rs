@@ -5,7 +5,7 @@
 //!
 //! Threads: any that may block.
 
-pub(crate) mod kept_versions;
+mod kept_versions;
 pub(crate) mod kinds;
 pub(crate) mod policy;
 #[cfg(test)]
@@ -84,7 +84,7 @@ impl InventoryItem {
         let view = volume.view();
         let path = self.file.and_then(|(id, _)| {
             let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
-            let last = self.deleted.as_ref().map(|it| &it.path[..]);
+            let last = self.deleted.as_ref().map(|it| &it.path);
             VolumePath::new(current.as_deref().or(last)?).ok()
         });
         let name = match (path, self.kind) {

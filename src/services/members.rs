@@ -5,7 +5,7 @@
 
 pub mod commands;
 pub(crate) mod join_target;
-pub(crate) mod reconnect;
+mod reconnect;
 pub(crate) mod state_keys;
 #[cfg(test)]
 mod tests;

@@ -10,22 +10,22 @@ pub(crate) mod consent;
 pub mod cut;
 pub(crate) mod positions;
 pub mod remote;
-pub(crate) mod round;
+mod round;
 pub mod schedule;
-pub(crate) mod task;
-pub(crate) mod trial;
+mod task;
+mod trial;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use self::address::MirrorAddress;
-use self::commands::{AddMirrorCommand, MirrorChange, MirrorStatus, SecretText};
 use self::schedule::choose_workers;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::ref_name;
 use crate::base::ref_name::BRANCHES;
-use crate::base::{clock, ref_name};
+use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers::{MemberInfo, MemberState};
 use crate::services::approval::ApprovalService;
@@ -189,105 +189,5 @@ impl MirrorService {
         let able = members.iter().map(|member| member.node).filter(is_able);
         let is_failing = |node| (self.mirror_report(node, mirror)).is_some_and(|it| it.is_failing);
         choose_workers(&mirror.id, able.collect(), is_failing)
-    }
-
-    fn mirror_status(&self, mirror: &ConfiguredMirror) -> MirrorStatus {
-        let members = self.reachable_members();
-        let worker = self.mirror_workers(mirror, &members).first().copied();
-        let report = worker.and_then(|node| self.mirror_report(node, mirror));
-        let state = match &report {
-            None => "waiting",
-            Some(report) if report.is_failing => "failing",
-            Some(_) => "ok",
-        };
-        let report = report.unwrap_or_default();
-        let worker = members.into_iter().find(|it| Some(it.node) == worker);
-        MirrorStatus {
-            id: mirror.id.clone(),
-            volume: mirror.setting.volume.to_string(),
-            url: mirror.address.to_string(),
-            pull: mirror.setting.pull,
-            push: mirror.setting.push,
-            branch: mirror.setting.branch.clone(),
-            state: state.to_owned(),
-            node: worker.map(|member| member.name),
-            commit: report.commit,
-            message: report.message,
-        }
-    }
-
-    /// Returns the state of all mirrors.
-    pub(crate) fn mirror_statuses(&self) -> Vec<MirrorStatus> {
-        let mirrors = self.configured_mirrors();
-        mirrors.iter().map(|it| self.mirror_status(it)).collect()
-    }
-
-    pub(crate) async fn add_mirror(
-        self: &Arc<Self>,
-        request: AddMirrorCommand,
-    ) -> CommandResult<MirrorChange> {
-        let volume = request
-            .volume
-            .unwrap_or_else(|| self.options.volume.clone());
-        let is_secret_given = request.secret.is_some();
-        let setting = MirrorSetting {
-            volume,
-            url: request.url,
-            pull: request.pull,
-            push: request.push,
-            branch: request.branch,
-            secret: request.secret.unwrap_or(SecretText(random_hex()?)),
-            revision: clock::now_ms(),
-        };
-        let mut mirror = ConfiguredMirror::check(setting).map_err(|why| {
-            CommandError::usage(why)
-                .hint("for example: cellfs mirror add https://USER:TOKEN@HOST/REPO.git --push")
-        })?;
-        if !request.pull {
-            // A pull creates the volume, as a push does.
-            self.volumes.require(Some(mirror.setting.volume.clone()))?;
-        }
-        let existing = self.configured_mirrors();
-        match existing.iter().find(|old| old.id == mirror.id) {
-            Some(old) if !is_secret_given => mirror.setting.secret = old.setting.secret.clone(),
-            None if existing.len() >= MIRRORS_MAX => {
-                let what = format!("a cell has at most {MIRRORS_MAX} mirrors");
-                return Err(CommandError::failed(what).hint("cellfs mirror remove ID"));
-            }
-            _ => {}
-        }
-        let value = serde_json::to_vec(&mirror.setting).map_err(CommandError::bug)?;
-        let mut change = self.store_mirror(&mirror, Some(value)).await?;
-        let is_new = existing.iter().all(|old| old.id != mirror.id);
-        trial::check_against_cut(self, &mirror, is_new, &mut change).await?;
-        change.secret = request.pull.then_some(mirror.setting.secret);
-        Ok(change)
-    }
-
-    /// Removes the mirror with an id or URL.
-    pub(crate) async fn remove_mirror(&self, name: SecretText) -> CommandResult<MirrorChange> {
-        let url = MirrorAddress::parse(&name.0).map(|address| address.to_string());
-        let mut mirrors = self.configured_mirrors();
-        mirrors.retain(|mirror| mirror.id == name.0 || Ok(mirror.address.to_string()) == url);
-        let what = match mirrors.as_slice() {
-            [mirror] => return self.store_mirror(mirror, None).await,
-            [] => "no mirror has this id or URL",
-            _ => "several volumes have a mirror with this URL",
-        };
-        Err(CommandError::failed(what).hint("take the id from: cellfs mirror list"))
-    }
-
-    async fn store_mirror(
-        &self,
-        mirror: &ConfiguredMirror,
-        value: Option<Vec<u8>>,
-    ) -> CommandResult<MirrorChange> {
-        let unconfirmed = self.settings.set(&mirror.key(), value).await?;
-        Ok(MirrorChange {
-            mirror: self.mirror_status(mirror),
-            secret: None,
-            note: None,
-            unconfirmed: unconfirmed.into_iter().map(|member| member.name).collect(),
-        })
     }
 }

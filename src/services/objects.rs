@@ -61,7 +61,7 @@ impl CatalogSync {
         match event {
             PeerEvent::State { key, .. } if !key.starts_with(GOSSIP_KEY) => {}
             PeerEvent::State { .. } | PeerEvent::Up { .. } | PeerEvent::Lagged { .. } => {
-                self.changed.notify_one()
+                self.changed.notify_one();
             }
             _ => {}
         }

@@ -5,16 +5,21 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use tempfile::TempDir;
+use tokio::sync::mpsc::Receiver;
 
-use super::wiring::{ServiceInputs, Services};
 use crate::base::config::ConfigLayer;
 use crate::interfaces::fuse::folders::FolderTable;
 use crate::network::peers::{CellMembership, PeerNetwork};
 use crate::network::test_kit::loopback_config;
+use crate::services::replication::ReplicatorMessage;
+use crate::services::wiring::{ServiceInputs, Services};
+use crate::volume::Volume;
 
 /// The services on a temporary state directory. The member is called `only`.
 pub(super) struct TestServices {
     services: Arc<Services>,
+    /// The messages for the replicator. Sending blocks once the queue is full.
+    pub(super) replicator_queue: Option<Receiver<ReplicatorMessage>>,
     _dir: TempDir,
 }
 
@@ -35,6 +40,12 @@ impl TestServices {
         Self::with_membership(true).await
     }
 
+    /// Opens the node's volume. That blocks, which the thread of an async test may not.
+    pub(super) fn open_volume(&self) -> Arc<Volume> {
+        let open = || self.volumes.open(&self.options.volume).unwrap();
+        std::thread::scope(|scope| scope.spawn(open).join().unwrap())
+    }
+
     async fn with_membership(is_read_only_member: bool) -> Self {
         let dir = TempDir::new().unwrap();
         let config = loopback_config(&dir, "only");
@@ -52,12 +63,13 @@ impl TestServices {
             folders: Arc::new(FolderTable::default()),
             inherited_volumes: Default::default(),
         };
-        let (services, _queue) = Services::open(inputs).unwrap();
+        let (services, queue) = Services::open(inputs).unwrap();
         let requests = Arc::new(services.request_table());
         let (peers, _events) = PeerNetwork::start(config, cell, requests).await.unwrap();
         services.members.connect(peers);
         Self {
             services,
+            replicator_queue: Some(queue),
             _dir: dir,
         }
     }

@@ -3,7 +3,7 @@
 //! The named tokens of the cell come from the settings. The two tokens of `cellfs url` are valid on
 //! this node only, and are stored in the state directory, readable only by the owner.
 
-pub(crate) mod address;
+mod address;
 pub mod commands;
 pub mod named;
 

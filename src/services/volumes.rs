@@ -3,12 +3,12 @@
 //! Invariant: a volume is opened at most once. No other lock is taken under the lock of the failures.
 //! Threads: any, but opening blocks.
 
-pub(crate) mod attribute_warnings;
+mod attribute_warnings;
 pub mod commands;
 pub mod git_setup;
 pub(crate) mod large_file_index;
 pub(crate) mod local_paths;
-pub(crate) mod publish;
+mod publish;
 pub mod reports;
 
 use std::collections::BTreeMap;
@@ -91,6 +91,11 @@ pub(crate) trait MountedFolders: Send + Sync {
 }
 
 impl VolumeService {
+    /// Returns whether this node has a volume, or is to get it.
+    pub(crate) fn stores(&self, name: &VolumeName) -> bool {
+        self.get(name).is_some() || self.roles.hosts_volume(self.members.id(), name)
+    }
+
     /// Returns the volumes that could not be opened, each with a message for `cellfs status`.
     pub(crate) fn open_failures(&self) -> MutexGuard<'_, BTreeMap<VolumeName, String>> {
         lock(&self.state.open_failures)
@@ -151,10 +156,10 @@ impl VolumeService {
         if self.members.is_read_only {
             v.refuse_commits();
         }
-        let exe = std::env::current_exe().map_err(CommandError::failed)?;
+        let exe = std::env::current_exe()?;
         if let Err(e) = git_setup::configure(v.repo().path(), &exe) {
             // A later attempt must not find this thread still writing the journal.
-            v.stop().map_err(CommandError::failed)?;
+            v.stop()?;
             return Err(CommandError::failed(format!(
                 "volume {name} cannot be opened: {e}"
             )));

@@ -36,6 +36,14 @@ use crate::services::copies::{placement, promises, scrub};
 use crate::services::events::EventService;
 use crate::services::files::{Files, FilesStore};
 use crate::services::handover::HandoverService;
+use crate::services::handover::availability::AvailabilityCheck;
+use crate::services::handover::holdings::HoldingFinder;
+use crate::services::handover::last_copies::LastCopyGuard;
+use crate::services::handover::leave::LeaveService;
+use crate::services::handover::losses::LossFinder;
+use crate::services::handover::pass::ContentGiver;
+use crate::services::handover::survivors::SurvivorFinder;
+use crate::services::handover::take::ContentTaker;
 use crate::services::health::HealthService;
 use crate::services::history::HistoryService;
 use crate::services::inventory::InventoryService;
@@ -47,18 +55,28 @@ use crate::services::messages::MessageService;
 use crate::services::mirrors::MirrorService;
 use crate::services::objects::ObjectService;
 use crate::services::objects::catalog::ObjectCatalog;
-use crate::services::replication::{ReplicationService, ReplicatorInputs, ReplicatorMessage};
-use crate::services::retention::{RetentionService, RetentionState};
+use crate::services::replication::driver::ReplicatorInputs;
+use crate::services::replication::{ReplicationService, ReplicatorMessage, driver};
+use crate::services::retention::RetentionService;
+use crate::services::retention::clocks::ClockWatch;
+use crate::services::retention::expiry::ExpiryService;
+use crate::services::retention::history::HistoryCutter;
+use crate::services::retention::inquiry::CutInquiry;
+use crate::services::retention::presence::{LedgerStore, PresenceTracker};
+use crate::services::retention::prune::RepositoryPruner;
+use crate::services::retention::purge::PurgeService;
+use crate::services::retention::purge::erase::PurgeEraser;
+use crate::services::retention::purge::progress::PurgeTracker;
+use crate::services::retention::survey::ContentSurveyor;
 use crate::services::roles::RoleService;
 use crate::services::roles::tags::NodeTags;
 use crate::services::settings::{SettingsService, SettingsStore};
 use crate::services::tokens::{AccessTokens, TokenService};
 use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
-use crate::services::{events, handover, mirrors, replication, retention, settings};
-use crate::volume::VolumeStart;
+use crate::services::{events, mirrors, replication, settings};
 use crate::volume::preview_table::FilePreview;
 use crate::volume::view::HeadInfo;
-use crate::volume::{AuthorIdentity, CommitListener, Volume, VolumeResult};
+use crate::volume::{AuthorIdentity, CommitListener, Volume, VolumeResult, VolumeStart};
 
 /// Builds a service in an `Arc` from clones of the handles in brackets, and from further fields.
 macro_rules! service {
@@ -121,8 +139,7 @@ impl Services {
         let (options, folders) = (Arc::new(inputs.options), inputs.folders);
         let dir = &options.state.clone();
         let unreadable = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
-        let secrets =
-            AccessTokens::load_or_create(&dir.join("tokens")).map_err(CommandError::failed)?;
+        let secrets = AccessTokens::load_or_create(&dir.join("tokens"))?;
         let tags =
             NodeTags::open(dir.join("tags")).map_err(|e| unreadable("the node's tags", e))?;
         let promise_book = PromiseBook::open(PromiseBook::path_in(dir));
@@ -198,21 +215,71 @@ impl Services {
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication
             ]);
-            let retention = service!(RetentionService [
-                options, stop, members, settings, roles, volumes, objects, inventory, keep,
-                placement, replication, mirrors, transfers, scans, passes, promise_book
-            ] state: RetentionState::open(dir));
-            let handover = service!(HandoverService [
-                options, stop, members, settings, roles, volumes, objects, inventory, keep,
-                promises, placement, scrub, replication, retention, transfers, passes,
-                promise_book, folders
+
+            let presence = service!(PresenceTracker [
+                options, members, volumes
+            ] ledger: LedgerStore::open(dir.join("retention")));
+            let clocks = service!(ClockWatch [members, volumes] skews: Default::default());
+            let surveyor = service!(ContentSurveyor [
+                members, volumes, objects, inventory, keep, promise_book, presence
+            ]);
+            let expiry = service!(ExpiryService [
+                members, settings, volumes, inventory, placement, transfers, passes, presence,
+                clocks, surveyor
+            ] pass: Default::default());
+            let inquiry = service!(CutInquiry [
+                members, volumes, inventory, mirrors, presence, clocks
+            ] reviews: Default::default());
+            let eraser = service!(PurgeEraser [
+                objects, inventory, placement, transfers, surveyor
+            ] blob_ids: Default::default());
+            let pruner = service!(RepositoryPruner [
+                inventory, keep, placement, scans, inquiry, eraser
             ] state: Default::default());
+            let cutter = service!(HistoryCutter [
+                members, settings, roles, volumes, inventory, mirrors, clocks, inquiry, pruner
+            ]);
+            let tracker = service!(PurgeTracker [stop, members, volumes, eraser, pruner]);
+            let purges = service!(PurgeService [
+                members, volumes, objects, replication, mirrors, presence, eraser, pruner, tracker
+            ]);
+            let retention = service!(RetentionService [
+                members, volumes, inventory, presence, clocks, surveyor, expiry, inquiry, pruner,
+                cutter, tracker, purges
+            ]);
+
+            let holdings = service!(HoldingFinder [members, roles, volumes, objects, promises]);
+            let survivors = service!(SurvivorFinder [members, objects, inventory, keep, surveyor]);
+            let taker = service!(ContentTaker [
+                members, roles, volumes, objects, placement, scrub, replication, transfers,
+                promise_book, holdings
+            ]);
+            let losses = service!(LossFinder [
+                members, roles, volumes, inventory, holdings, survivors
+            ]);
+            let last_copies = service!(LastCopyGuard [
+                options, members, roles, volumes, holdings, survivors
+            ] members_changed: Default::default());
+            let giver = service!(ContentGiver [
+                options, members, settings, roles, volumes, objects, keep, promises, placement,
+                passes, holdings, survivors
+            ] state: Default::default());
+            let leaving = service!(LeaveService [
+                stop, members, settings, roles, volumes, placement, passes, folders, giver
+            ]);
+            let availability = service!(AvailabilityCheck [
+                options, members, roles, volumes, transfers, holdings, survivors
+            ] memory: Default::default());
+            let handover = service!(HandoverService [
+                members, volumes, holdings, taker, losses, last_copies, availability, giver, leaving
+            ]);
+
             let history = service!(HistoryService [
-                options, members, volumes, objects, retention, handover
+                options, members, volumes, objects, surveyor, holdings
             ]);
             let health = service!(HealthService [
-                options, members, volumes, events, placement, scrub, replication, mirrors,
-                retention, handover, transfers, folders, jobs
+                options, members, roles, volumes, events, placement, scrub, replication, mirrors,
+                clocks, availability, transfers, folders, jobs
             ]);
             Self {
                 options,
@@ -297,7 +364,7 @@ impl Services {
     ) -> CommandResult<JoinHandle<()>> {
         let jobs = &self.jobs;
         self.members.connect(peers.clone());
-        self.retention.gossip_meetings();
+        self.retention.presence.gossip_meetings();
         let this = self.clone();
         let inputs = Arc::new(tokio::sync::Mutex::new(ReplicatorInputs {
             messages,
@@ -306,7 +373,7 @@ impl Services {
             has_run: false,
         }));
         jobs.spawn_for("replication", &self.replication, move |it| {
-            replication::run(it, inputs.clone())
+            driver::run(it, inputs.clone())
         });
         let (service, to, stop) = (self.transfers.clone(), peers.clone(), self.stop.clone());
         let transfers = jobs.spawn("transfers", move || {
@@ -326,8 +393,8 @@ impl Services {
     /// Starts the jobs that rely on all volumes being open.
     pub(crate) fn start_volume_jobs(&self) {
         placement::start(&self.placement, &self.jobs);
-        handover::start(&self.handover, &self.jobs);
-        retention::start(&self.retention, &self.jobs);
+        self.handover.start(&self.jobs);
+        self.retention.start(&self.jobs);
     }
 
     /// Starts the mirrors, which must not push what a missed purge removes.
@@ -342,8 +409,9 @@ impl Services {
     fn observe(&self, event: &PeerEvent) {
         self.objects.sync.observe(event);
         self.placement.passes.observe(event);
-        self.handover.observe(event);
-        self.retention.observe(event);
+        self.handover.last_copies.observe(event);
+        self.retention.clocks.note_handshake(event);
+        self.retention.presence.observe(event);
         self.events.observe(event);
     }
 }
@@ -416,7 +484,7 @@ impl CommitListener for CommitForwarder {
 
     fn removals_changed(&self) {
         if let Some(services) = self.0.upgrade() {
-            services.retention.note_removals();
+            services.retention.pruner.note_removals();
         }
     }
 

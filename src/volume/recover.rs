@@ -301,7 +301,6 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
 }
 
 /// Returns the commit ids in the head refs.
-
 pub(super) fn read_head_refs(repo: &Path) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
     let dirs = HEAD_REF_DIRS.map(|dir| fs::read_dir(repo.join(dir)));

@@ -158,7 +158,7 @@ fn print_file_diff(d: &DiffExport, path: &VolumePath) -> CommandResult<()> {
         .map_err(|e| {
             CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
         })?;
-    let status = child.wait().map_err(CommandError::failed)?;
+    let status = child.wait()?;
     match status.code() {
         // Exit code 1 means the files differ.
         Some(0 | 1) => Ok(()),

@@ -219,7 +219,7 @@ impl ImportUploader<'_> {
     fn add(&mut self, path: &Path) -> CommandResult<(Cid, ImportFingerprint)> {
         let mut file = objects::open(path)?;
         let fingerprint = |file: &File| file.metadata().map(|it| ImportFingerprint::of(&it));
-        let before = fingerprint(&file).map_err(CommandError::failed)?;
+        let before = fingerprint(&file)?;
         let volume = self.args.volume.name()?;
         let mut client = match self.client.take() {
             Some(client) => client,
@@ -227,7 +227,7 @@ impl ImportUploader<'_> {
         };
         let added = client.upload(&AddCommand { volume }, &mut file)?;
         self.client = Some(client);
-        let after = fingerprint(&file).map_err(CommandError::failed)?;
+        let after = fingerprint(&file)?;
         if after != before || added.length != before.size {
             return Err(CommandError::failed("it changed while it was read"));
         }

@@ -12,8 +12,9 @@ use super::umount::stop_node;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::services::handover::commands::{
-    ForgetCommand, HandoverCommand, LAST_MEMBER, LeaveCommand, LossesCommand,
+    ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
+use crate::services::handover::leave::LAST_MEMBER;
 use crate::services::handover::reports::HandoverProgress;
 use crate::services::health::commands::StatusCommand;
 use crate::services::members::commands::MembersCommand;

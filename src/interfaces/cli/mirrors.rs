@@ -10,10 +10,11 @@ use super::output::{
     TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
+use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::StatusCommand;
 use crate::services::mirrors::commands::{
-    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, SecretText,
+    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand,
 };
 
 #[derive(Debug, Subcommand)]
@@ -84,7 +85,7 @@ fn read_first_line(input: impl Read) -> io::Result<SecretText> {
 
 fn add_command(args: &AddMirrorArgs) -> CommandResult<AddMirrorCommand> {
     let url = match args.url.as_str() {
-        "-" => read_first_line(io::stdin()).map_err(CommandError::failed)?,
+        "-" => read_first_line(io::stdin())?,
         url => SecretText(url.trim().to_owned()),
     };
     let read_secret = |file: &PathBuf| {

@@ -20,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
-    let program = std::env::current_exe().map_err(CommandError::failed)?;
+    let program = std::env::current_exe()?;
     args.call(&RestartCommand { program })?;
     let status = wait_for_successor(&args.state.dir())?;
     if args.json {

@@ -14,7 +14,7 @@ use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate
 use crate::services::approval::{ApprovalService, WriteProposal};
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
-use crate::services::retention::RetentionService;
+use crate::services::retention::purge::progress::wait_until_purged;
 use crate::services::tokens::TokenService;
 use crate::services::volumes::VolumeService;
 use crate::volume::{Volume, VolumeResult};
@@ -27,7 +27,6 @@ pub(crate) struct GitBackend {
     pub(crate) tokens: Arc<TokenService>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) retention: Arc<RetentionService>,
     pub(crate) approval: Arc<ApprovalService>,
 }
 
@@ -83,7 +82,7 @@ impl GitHost for GitBackend {
 
     async fn repo(&self, name: &VolumeName, create: bool) -> GitResult<PathBuf> {
         if let Some(volume) = self.volumes.get(name) {
-            let purged = self.retention.wait_until_purged(&volume, PURGE_WAIT).await;
+            let purged = wait_until_purged(&volume, PURGE_WAIT).await;
             purged.map_err(GitRefusal::Busy)?;
             return Ok(volume.repo().path().to_owned());
         }

@@ -11,7 +11,7 @@
 mod commands;
 pub(crate) mod eviction;
 mod exchange;
-pub(crate) mod facts;
+mod facts;
 mod pass;
 mod planner;
 mod report;

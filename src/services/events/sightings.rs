@@ -1,23 +1,11 @@
 //! What members gossip about themselves for people to see: free disk space, release and tags.
 
-use super::EventService;
 use super::tracker::MemberSighting;
+use super::{EventService, is_event_state};
 use crate::base::disk_space::DiskSpace;
 use crate::network::peers::MemberState;
-use crate::services::members::state_keys::{DISK_KEY, ENTRY_PREFIX, VERSION_KEY, gossiped_disk};
+use crate::services::members::state_keys::{DISK_KEY, gossiped_disk};
 use crate::services::roles::tags;
-
-/// The keys that make up the state in a member event, beside the entries of `cellfs kv`.
-const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
-
-/// Returns whether a change of a gossip key can cause an event.
-pub(crate) fn is_reported_key(key: &str) -> bool {
-    key == DISK_KEY || is_event_state(key)
-}
-
-fn is_event_state(key: &str) -> bool {
-    STATE_KEYS.contains(&key) || key.starts_with(ENTRY_PREFIX)
-}
 
 impl EventService {
     /// Measures the disk, gossips a large change, and returns the exact value. Blocking.

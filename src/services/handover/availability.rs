@@ -10,18 +10,24 @@ use futures::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::holdings;
+use super::holdings::HoldingFinder;
 use super::reports::{HealthColor, HealthReason};
 use super::search::{ContentSafety, CopySearch};
-use super::survivors::visit_current;
+use super::survivors::SurvivorFinder;
 use super::wire::{ContentName, UnavailableRequest};
-use super::{HandoverService, holdings};
+use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::timeouts;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::network::peers::limit_silence;
+use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
 use crate::services::inventory::InventoryItem;
 use crate::services::inventory::kinds::CopyHolding;
+use crate::services::members::MemberService;
+use crate::services::roles::RoleService;
+use crate::services::volumes::VolumeService;
 use crate::volume::Volume;
 
 /// A search of one volume begins no further question after this time.
@@ -31,6 +37,18 @@ const REUSE_TIME: Duration = Duration::from_secs(2);
 const REUSE_PER_LISTING: u32 = 10;
 /// The pieces of content in one question, which a slow link carries within the time limit.
 const BATCH_SIZE: usize = 256;
+
+/// Searches for content with too few reachable copies.
+pub(crate) struct AvailabilityCheck {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) holdings: Arc<HoldingFinder>,
+    pub(crate) survivors: Arc<SurvivorFinder>,
+    pub(crate) memory: Mutex<SearchMemory>,
+}
 
 /// The outcome of a search in one volume.
 #[derive(Clone, Debug, Default)]
@@ -45,147 +63,12 @@ pub(crate) struct VolumeAvailability {
 
 type SearchOutcome = BTreeMap<VolumeName, VolumeAvailability>;
 
+/// What the searches have found out.
 #[derive(Debug, Default)]
-struct SearchMemory {
+pub(crate) struct SearchMemory {
     searches: BTreeMap<VolumeName, CopySearch<ContentName>>,
     /// The last outcome, until when it holds, and the members that were connected.
     last: Option<(SearchOutcome, Instant, Vec<NodeId>)>,
-}
-
-/// What the searches have found out.
-#[derive(Debug, Default)]
-pub(crate) struct AvailabilityCache(Mutex<SearchMemory>);
-
-/// Searches the volumes of this node.
-pub(crate) async fn search(service: &Arc<HandoverService>) -> CommandResult<SearchOutcome> {
-    let mut memory = service.state.availability.0.lock().await;
-    let mut connected = service.members.connected();
-    connected.sort_unstable();
-    if let Some((outcome, until, members)) = &memory.last
-        && Instant::now() < *until
-        && *members == connected
-    {
-        return Ok(outcome.clone());
-    }
-    let (mut outcome, mut listing_time) = (SearchOutcome::new(), Duration::ZERO);
-    // Until its recovery is stored, a volume has a view whose commits are not on the disk.
-    for volume in service
-        .volumes
-        .all()
-        .into_iter()
-        .filter(|it| !it.is_waiting_for_space())
-    {
-        let (began, own) = (Instant::now(), volume.clone());
-        let lacking = service.blocking(move |service| {
-            let mut lacking = HashMap::new();
-            let mut add = |item: InventoryItem| match item.own_holding(&own) {
-                CopyHolding::Retained => {}
-                holding => drop(lacking.insert(ContentName::of(&item), (item, holding))),
-            };
-            visit_current(service, &own, &mut add).map_err(CommandError::failed)?;
-            Ok(lacking)
-        });
-        let lacking = lacking.await;
-        listing_time += began.elapsed();
-        let search = memory.searches.entry(volume.name().clone()).or_default();
-        let found = match lacking {
-            Ok(lacking) => search_volume(service, &volume, search, &lacking, &connected).await,
-            Err(error) => VolumeAvailability {
-                unavailable: Some((1, format!("volume {}: {}", volume.name(), error.what))),
-                ..VolumeAvailability::default()
-            },
-        };
-        outcome.insert(volume.name().clone(), found);
-    }
-    let until = Instant::now() + REUSE_TIME.max(listing_time * REUSE_PER_LISTING);
-    memory.last = Some((outcome.clone(), until, connected));
-    Ok(outcome)
-}
-
-async fn search_volume(
-    service: &Arc<HandoverService>,
-    volume: &Arc<Volume>,
-    search: &mut CopySearch<ContentName>,
-    lacking: &HashMap<ContentName, (InventoryItem, CopyHolding)>,
-    connected: &[NodeId],
-) -> VolumeAvailability {
-    let deadline = Instant::now() + SEARCH_TIMEOUT;
-    let downloads = service.transfers.status().downloads.into_iter();
-    let arriving: HashSet<_> = downloads
-        .filter(|it| it.stuck.is_none())
-        .map(|it| it.head)
-        .collect();
-    for batch in search
-        .begin(lacking.keys().copied(), connected)
-        .chunks(BATCH_SIZE)
-    {
-        // One silent member must not hide the answers of the others.
-        let asks = connected.iter().map(|peer| async move {
-            let peer = [*peer];
-            let asking = holdings::ask_members(service, volume, (batch, false), &peer);
-            limit_silence(timeouts::PROMPT_ANSWER, asking)
-                .await
-                .unwrap_or_default()
-        });
-        let columns = join_all(asks.collect::<Vec<_>>()).await;
-        for (at, name) in batch.iter().enumerate() {
-            let answer = |(peer, column): (&NodeId, &Vec<holdings::MemberHoldings>)| {
-                (*peer, column.get(at).and_then(|it| it.first()?.1))
-            };
-            let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
-            let is_arriving = name.head().is_some_and(|it| arriving.contains(&it));
-            let wanted = match is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
-                true => 1,
-                false => service.options.copies.max(1) as usize,
-            };
-            search.record(
-                *name,
-                ContentSafety::judge(lacking[name].1, &answers, wanted),
-            );
-        }
-        if Instant::now() >= deadline {
-            break;
-        }
-    }
-    let hosts = service.roles.hosts_of(volume.name());
-    let is_host_away =
-        (hosts.iter()).any(|it| it.node != service.members.id() && !connected.contains(&it.node));
-    let mut found = VolumeAvailability::default();
-    for (name, safety) in search.results() {
-        let item = &lacking[name].0;
-        match safety {
-            None => found.unchecked += 1,
-            Some(ContentSafety::Kept(_)) => {}
-            Some(ContentSafety::Scarce) => {
-                found.scarce += u64::from(item.kind.rules().spreads_by_itself);
-            }
-            Some(ContentSafety::Unavailable)
-                if !item.kind.is_missing(item.head.is_some(), is_host_away) => {}
-            Some(ContentSafety::Unavailable) => {
-                let example = || (0, item.describe(volume));
-                found.unavailable.get_or_insert_with(example).0 += 1;
-            }
-        }
-    }
-    found
-}
-
-/// Asks a host about a volume that this node does not store.
-async fn search_foreign_volume(service: &HandoverService, name: VolumeName) -> Option<String> {
-    let hosts = service.roles.hosts_of(&name);
-    let Some(host) = hosts.iter().find(|it| it.connected) else {
-        let names: Vec<_> = hosts.iter().map(|it| it.name.as_str()).collect();
-        let message = format!(
-            "volume {name} is only on unreachable nodes: {}",
-            names.join(", ")
-        );
-        return (!hosts.is_empty()).then_some(message);
-    };
-    let answer = service
-        .members
-        .call(host.node, &UnavailableRequest(name))
-        .await;
-    answer.ok()?.map(describe_unavailable)
 }
 
 fn describe_unavailable((count, example): (u64, String)) -> String {
@@ -196,40 +79,175 @@ fn describe_unavailable((count, example): (u64, String)) -> String {
     format!("no reachable node has all of: {example}{more}; see: cellfs members")
 }
 
-/// Returns the reasons for the health that concern content, in all volumes of the cell.
-pub(crate) async fn list_reasons(
-    service: &Arc<HandoverService>,
-) -> CommandResult<Vec<HealthReason>> {
-    let mut foreign = service.roles.restricted_volumes();
-    foreign.retain(|it| {
-        service.volumes.get(it).is_none() && !service.roles.hosts_volume(service.members.id(), it)
-    });
-    let foreign = join_all(
-        foreign
-            .into_iter()
-            .map(|name| search_foreign_volume(service, name)),
-    );
-    let (own, foreign) = tokio::join!(search(service), foreign);
-    let (mut red, mut yellow): (Vec<_>, Vec<_>) =
-        (foreign.into_iter().flatten().collect(), Vec::new());
-    for (name, found) in own? {
-        red.extend(found.unavailable.map(describe_unavailable));
-        let counts = [
-            (found.scarce, "with fewer copies than --copies asks for"),
-            (found.unchecked, "whose copies are still being checked"),
-        ];
-        for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {
-            yellow.push(format!(
-                "volume {name}: large files and objects {what}: {count}; see: cellfs where . --volume {name}"
-            ));
+impl AvailabilityCheck {
+    /// Searches the volumes of this node.
+    pub(crate) async fn search(self: &Arc<Self>) -> CommandResult<SearchOutcome> {
+        let mut memory = self.memory.lock().await;
+        let mut connected = self.members.connected();
+        connected.sort_unstable();
+        if let Some((outcome, until, members)) = &memory.last
+            && Instant::now() < *until
+            && *members == connected
+        {
+            return Ok(outcome.clone());
         }
+        let (mut outcome, mut listing_time) = (SearchOutcome::new(), Duration::ZERO);
+        // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+        for volume in self
+            .volumes
+            .all()
+            .into_iter()
+            .filter(|it| !it.is_waiting_for_space())
+        {
+            let (began, own) = (Instant::now(), volume.clone());
+            let lacking = self.blocking(move |this| {
+                let mut lacking = HashMap::new();
+                let mut add = |item: InventoryItem| match item.own_holding(&own) {
+                    CopyHolding::Retained => {}
+                    holding => drop(lacking.insert(ContentName::of(&item), (item, holding))),
+                };
+                this.survivors.visit_current(&own, &mut add)?;
+                Ok(lacking)
+            });
+            let lacking = lacking.await;
+            listing_time += began.elapsed();
+            let search = memory.searches.entry(volume.name().clone()).or_default();
+            let found = match lacking {
+                Ok(lacking) => {
+                    self.search_volume(&volume, search, &lacking, &connected)
+                        .await
+                }
+                Err(error) => VolumeAvailability {
+                    unavailable: Some((1, format!("volume {}: {}", volume.name(), error.what))),
+                    ..VolumeAvailability::default()
+                },
+            };
+            outcome.insert(volume.name().clone(), found);
+        }
+        let until = Instant::now() + REUSE_TIME.max(listing_time * REUSE_PER_LISTING);
+        memory.last = Some((outcome.clone(), until, connected));
+        Ok(outcome)
     }
-    let reason = |status, code: &str, message| HealthReason {
-        status,
-        code: code.to_owned(),
-        message,
-    };
-    let red = (red.into_iter()).map(|it| reason(HealthColor::Red, "content-unavailable", it));
-    let yellow = (yellow.into_iter()).map(|it| reason(HealthColor::Yellow, "copy-missing", it));
-    Ok(red.chain(yellow).collect())
+
+    async fn search_volume(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        search: &mut CopySearch<ContentName>,
+        lacking: &HashMap<ContentName, (InventoryItem, CopyHolding)>,
+        connected: &[NodeId],
+    ) -> VolumeAvailability {
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        let downloads = self.transfers.status().downloads.into_iter();
+        let arriving: HashSet<_> = downloads
+            .filter(|it| it.stuck.is_none())
+            .map(|it| it.head)
+            .collect();
+        for batch in search
+            .begin(lacking.keys().copied(), connected)
+            .chunks(BATCH_SIZE)
+        {
+            // One silent member must not hide the answers of the others.
+            let asks = connected.iter().map(|peer| async move {
+                let peer = [*peer];
+                let asking = self.holdings.ask_members(volume, (batch, false), &peer);
+                limit_silence(timeouts::PROMPT_ANSWER, asking)
+                    .await
+                    .unwrap_or_default()
+            });
+            let columns = join_all(asks.collect::<Vec<_>>()).await;
+            for (at, name) in batch.iter().enumerate() {
+                let answer = |(peer, column): (&NodeId, &Vec<holdings::MemberHoldings>)| {
+                    (*peer, column.get(at).and_then(|it| it.first()?.1))
+                };
+                let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
+                let is_arriving = name.head().is_some_and(|it| arriving.contains(&it));
+                let wanted = match is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
+                    true => 1,
+                    false => self.options.copies.max(1) as usize,
+                };
+                search.record(
+                    *name,
+                    ContentSafety::judge(lacking[name].1, &answers, wanted),
+                );
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        let hosts = self.roles.hosts_of(volume.name());
+        let is_host_away =
+            (hosts.iter()).any(|it| it.node != self.members.id() && !connected.contains(&it.node));
+        let mut found = VolumeAvailability::default();
+        for (name, safety) in search.results() {
+            let item = &lacking[name].0;
+            match safety {
+                None => found.unchecked += 1,
+                Some(ContentSafety::Kept(_)) => {}
+                Some(ContentSafety::Scarce) => {
+                    found.scarce += u64::from(item.kind.rules().spreads_by_itself);
+                }
+                Some(ContentSafety::Unavailable)
+                    if !item.kind.is_missing(item.head.is_some(), is_host_away) => {}
+                Some(ContentSafety::Unavailable) => {
+                    let example = || (0, item.describe(volume));
+                    found.unavailable.get_or_insert_with(example).0 += 1;
+                }
+            }
+        }
+        found
+    }
+
+    /// Asks a host about a volume that this node does not store.
+    async fn search_foreign_volume(&self, name: VolumeName) -> Option<String> {
+        let hosts = self.roles.hosts_of(&name);
+        let Some(host) = hosts.iter().find(|it| it.connected) else {
+            let names: Vec<_> = hosts.iter().map(|it| it.name.as_str()).collect();
+            let message = format!(
+                "volume {name} is only on unreachable nodes: {}",
+                names.join(", ")
+            );
+            return (!hosts.is_empty()).then_some(message);
+        };
+        let answer = self
+            .members
+            .call(host.node, &UnavailableRequest(name))
+            .await;
+        answer.ok()?.map(describe_unavailable)
+    }
+
+    /// Returns the reasons for the health that concern content, in all volumes of the cell.
+    pub(crate) async fn list_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
+        let mut foreign = self.roles.restricted_volumes();
+        foreign.retain(|it| {
+            self.volumes.get(it).is_none() && !self.roles.hosts_volume(self.members.id(), it)
+        });
+        let foreign = join_all(
+            foreign
+                .into_iter()
+                .map(|name| self.search_foreign_volume(name)),
+        );
+        let (own, foreign) = tokio::join!(self.search(), foreign);
+        let (mut red, mut yellow): (Vec<_>, Vec<_>) =
+            (foreign.into_iter().flatten().collect(), Vec::new());
+        for (name, found) in own? {
+            red.extend(found.unavailable.map(describe_unavailable));
+            let counts = [
+                (found.scarce, "with fewer copies than --copies asks for"),
+                (found.unchecked, "whose copies are still being checked"),
+            ];
+            for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {
+                yellow.push(format!(
+                    "volume {name}: large files and objects {what}: {count}; see: cellfs where . --volume {name}"
+                ));
+            }
+        }
+        let reason = |status, code: &str, message| HealthReason {
+            status,
+            code: code.to_owned(),
+            message,
+        };
+        let red = (red.into_iter()).map(|it| reason(HealthColor::Red, "content-unavailable", it));
+        let yellow = (yellow.into_iter()).map(|it| reason(HealthColor::Yellow, "copy-missing", it));
+        Ok(red.chain(yellow).collect())
+    }
 }

@@ -4,18 +4,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::HandoverService;
 use super::reports::{HandoverProgress, LossReport};
 use super::rules::HandoverGoal;
-use super::{HandoverService, leave, losses, progress_of, wait};
 use crate::base::id::NodeId;
 use crate::control::command;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::table::CommandTable;
 use crate::services::members::commands::MemberEntry;
 use crate::services::members::find_member;
-
-/// Explains why the last member must confirm [`LeaveCommand`].
-pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
 /// Leaves the cell once other members hold the local data.
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,20 +58,20 @@ command!(LossesCommand, "placement losses" => LossReport, NO_TIMEOUT);
 impl HandoverService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, LeaveCommand { force }| async move {
-            leave::leave(&this, force).await
+            this.leaving.leave(force).await
         });
         table.add(self, |this, ForgetCommand { node }| async move {
             this.forget(&node).await
         });
         table.add(self, |this, HandoverCommand { node }| async move {
-            Ok(progress_of(&this, this.find_subject(node)?).await)
+            Ok(this.giver.progress_of(this.find_subject(node)?).await)
         });
         table.add(self, |this, LossesCommand { node }| async move {
-            losses::list(&this, this.find_subject(node)?).await
+            this.losses.list_losses(this.find_subject(node)?).await
         });
         table.add(self, |this, AwaitDrainCommand { node }| async move {
             let subject = this.find_subject(Some(node))?;
-            let drained = wait(&this, subject, HandoverGoal::ContentSoFar).await;
+            let drained = this.giver.wait(subject, HandoverGoal::ContentSoFar).await;
             drained.map_err(|why| {
                 let name = this.members.name_of(subject);
                 let hint = format!(

@@ -3,8 +3,7 @@
 use super::HandoverService;
 use crate::base::id::NodeId;
 use crate::control::failure::CommandResult;
-use crate::services::members::commands::MemberEntry;
-use crate::services::members::commands::member_info;
+use crate::services::members::commands::{MemberEntry, member_info};
 use crate::services::members::find_member;
 
 impl HandoverService {

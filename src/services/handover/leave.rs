@@ -1,30 +1,52 @@
-//! Leaves the cell without losing data. The [`handover`] moves the
-//! content; this file puts the steps in order.
+//! Leaves the cell without losing data. The handover moves the content; this file puts the steps in
+//! order.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::HandoverService;
-use super::commands::LAST_MEMBER;
+use tokio_util::sync::CancellationToken;
+
+use super::pass::ContentGiver;
 use super::rules::HandoverGoal;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::blocking::Blocking;
-use crate::services::handover;
+use crate::services::copies::pass_trigger::PassTrigger;
+use crate::services::copies::placement::PlacementService;
+use crate::services::members::MemberService;
+use crate::services::roles::RoleService;
+use crate::services::settings::SettingsService;
+use crate::services::volumes::{MountedFolders, VolumeService};
+
+/// Explains why the last member must confirm `cellfs leave`.
+pub(crate) const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
 const FORCE_HINT: &str = "`cellfs leave --force` lists what is lost, and leaves anyway";
 /// How long all members may stay silent about the settings, as in a short outage.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Takes this node out of the cell.
+pub(crate) struct LeaveService {
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) giver: Arc<ContentGiver>,
+}
+
 /// Makes the node give its content away. Unless the node has left, dropping it undoes that.
 struct LeaveAttempt {
-    service: Arc<HandoverService>,
+    service: Arc<LeaveService>,
     /// Whether this attempt has started a drain.
     has_drained: bool,
 }
 
 impl LeaveAttempt {
-    async fn begin(service: &Arc<HandoverService>) -> CommandResult<Self> {
-        if service.set_leaving(true) {
+    async fn begin(service: &Arc<LeaveService>) -> CommandResult<Self> {
+        if service.giver.set_leaving(true) {
             return Err(CommandError::failed("this node is already leaving")
                 .hint("wait for the other command, or interrupt it"));
         }
@@ -64,57 +86,51 @@ impl Drop for LeaveAttempt {
             {
                 tracing::warn!(%error, "cannot end the drain of a node that stays");
             }
-            node.set_leaving(false);
+            node.giver.set_leaving(false);
         });
     }
 }
 
-/// Leaves the cell once other members have promised to keep everything. `force` skips the wait.
-/// Dropping the future before the folders are unmounted keeps the node in the cell.
-///
-/// # Errors
-/// Fails if the handover gets stuck. The node then remains a member.
-pub(crate) async fn leave(service: &Arc<HandoverService>, force: bool) -> CommandResult<()> {
-    let mut attempt = None;
-    if !force
-        && service
-            .members
-            .require_peers()?
-            .is_member(service.members.id())
-    {
-        require_successor(service)?;
-        attempt = Some(LeaveAttempt::begin(service).await?);
-        // Wait once before unmounting, so the folders stay mounted if the handover fails.
-        hand_over(service, HandoverGoal::ContentSoFar).await?;
-        hand_over_settings(service).await?;
-    }
-    let service = service.clone();
-    let finish = tokio::spawn(async move {
-        // Refuse new writes from here on.
-        service.members.set_leaving(true);
-        let done = unmount_and_leave(&service, attempt.is_some()).await;
-        match done {
-            Ok(()) => service.stop.cancel(),
-            Err(_) => {
-                service
-                    .volumes
-                    .all()
-                    .iter()
-                    .for_each(|it| it.set_sealed(false));
-                service.members.set_leaving(false);
-            }
+impl LeaveService {
+    /// Leaves the cell once other members have promised to keep everything. `force` skips the wait.
+    /// Dropping the future before the folders are unmounted keeps the node in the cell.
+    ///
+    /// # Errors
+    /// Fails if the handover gets stuck. The node then remains a member.
+    pub(crate) async fn leave(self: &Arc<Self>, force: bool) -> CommandResult<()> {
+        let mut attempt = None;
+        if !force && self.members.require_peers()?.is_member(self.members.id()) {
+            self.require_successor()?;
+            attempt = Some(LeaveAttempt::begin(self).await?);
+            // Wait once before unmounting, so the folders stay mounted if the handover fails.
+            self.hand_over(HandoverGoal::ContentSoFar).await?;
+            self.hand_over_settings().await?;
         }
-        drop(attempt);
-        done
-    });
-    finish.await.map_err(CommandError::bug)?
-}
+        let this = self.clone();
+        let finish = tokio::spawn(async move {
+            // Refuse new writes from here on.
+            this.members.set_leaving(true);
+            let done = this.unmount_and_leave(attempt.is_some()).await;
+            match done {
+                Ok(()) => this.stop.cancel(),
+                Err(_) => {
+                    this.volumes
+                        .all()
+                        .iter()
+                        .for_each(|it| it.set_sealed(false));
+                    this.members.set_leaving(false);
+                }
+            }
+            drop(attempt);
+            done
+        });
+        finish.await.map_err(CommandError::bug)?
+    }
 
-async fn unmount_and_leave(service: &Arc<HandoverService>, hands_over: bool) -> CommandResult<()> {
-    service
-        .blocking(move |service| {
-            service.folders.unmount_all();
-            for volume in service.volumes.all() {
+    async fn unmount_and_leave(self: &Arc<Self>, hands_over: bool) -> CommandResult<()> {
+        self.blocking(move |this| {
+            this.folders.unmount_all();
+            for volume in this.volumes.all() {
                 let name = volume.name();
                 volume.set_sealed(true);
                 (volume.flush_all())
@@ -123,66 +139,68 @@ async fn unmount_and_leave(service: &Arc<HandoverService>, hands_over: bool) -> 
             Ok(())
         })
         .await?;
-    if hands_over {
-        hand_over(service, HandoverGoal::NothingLeft).await?;
-        require_successor(service)?;
-        hand_over_settings(service).await?;
-    }
-    Ok(service.members.require_peers()?.leave().await?)
-}
-
-async fn hand_over(service: &HandoverService, goal: HandoverGoal) -> CommandResult<()> {
-    handover::wait(service, service.members.id(), goal)
-        .await
-        .map_err(|why| {
-            CommandError::failed(format!("data would be lost, so this node stays: {why}"))
-                .hint(format!("try again once that is fixed; {FORCE_HINT}"))
-        })
-}
-
-/// Fails unless a member remains that can carry the cell on.
-fn require_successor(service: &HandoverService) -> CommandResult<()> {
-    let members = service.members.others();
-    if members.is_empty() {
-        return Err(CommandError::failed(LAST_MEMBER)
-            .hint("`cellfs leave --force` confirms; `cellfs umount --all` only stops the node"));
-    }
-    if !service.members.is_read_only && members.iter().all(|it| it.read_only) {
-        let why = "only read-only members would remain, and they cannot invite anyone";
-        return Err(
-            CommandError::failed(why).hint(format!("invite a member that may write; {FORCE_HINT}"))
-        );
-    }
-    Ok(())
-}
-
-/// Waits until a member that may write has the settings that this node changed.
-async fn hand_over_settings(service: &HandoverService) -> CommandResult<()> {
-    let began = Instant::now();
-    while !service.members.is_read_only
-        && service
-            .settings
-            .current()
-            .entries("")
-            .any(|it| it.author == service.members.id())
-    {
-        let unconfirmed = service.settings.spread().await?;
-        let mut writers = service.members.others();
-        writers.retain(|it| !it.read_only);
-        if (writers.iter()).any(|it| unconfirmed.iter().all(|other| other.node != it.node)) {
-            break;
+        if hands_over {
+            self.hand_over(HandoverGoal::NothingLeft).await?;
+            self.require_successor()?;
+            self.hand_over_settings().await?;
         }
-        if began.elapsed() > SETTINGS_TIMEOUT {
-            let names: Vec<_> = writers.into_iter().map(|it| it.name).collect();
-            let what = format!(
-                "no other member confirms this node's changes to tokens and other settings: no answer from {}",
-                names.join(", ")
-            );
-            return Err(CommandError::failed(what).hint(format!(
-                "try again when one of them is connected; {FORCE_HINT}"
-            )));
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        Ok(self.members.require_peers()?.leave().await?)
     }
-    Ok(())
+
+    async fn hand_over(&self, goal: HandoverGoal) -> CommandResult<()> {
+        self.giver
+            .wait(self.members.id(), goal)
+            .await
+            .map_err(|why| {
+                CommandError::failed(format!("data would be lost, so this node stays: {why}"))
+                    .hint(format!("try again once that is fixed; {FORCE_HINT}"))
+            })
+    }
+
+    /// Fails unless a member remains that can carry the cell on.
+    fn require_successor(&self) -> CommandResult<()> {
+        let members = self.members.others();
+        if members.is_empty() {
+            return Err(CommandError::failed(LAST_MEMBER).hint(
+                "`cellfs leave --force` confirms; `cellfs umount --all` only stops the node",
+            ));
+        }
+        if !self.members.is_read_only && members.iter().all(|it| it.read_only) {
+            let why = "only read-only members would remain, and they cannot invite anyone";
+            return Err(CommandError::failed(why)
+                .hint(format!("invite a member that may write; {FORCE_HINT}")));
+        }
+        Ok(())
+    }
+
+    /// Waits until a member that may write has the settings that this node changed.
+    async fn hand_over_settings(&self) -> CommandResult<()> {
+        let began = Instant::now();
+        while !self.members.is_read_only
+            && self
+                .settings
+                .current()
+                .entries("")
+                .any(|it| it.author == self.members.id())
+        {
+            let unconfirmed = self.settings.spread().await?;
+            let mut writers = self.members.others();
+            writers.retain(|it| !it.read_only);
+            if (writers.iter()).any(|it| unconfirmed.iter().all(|other| other.node != it.node)) {
+                break;
+            }
+            if began.elapsed() > SETTINGS_TIMEOUT {
+                let names: Vec<_> = writers.into_iter().map(|it| it.name).collect();
+                let what = format!(
+                    "no other member confirms this node's changes to tokens and other settings: no answer from {}",
+                    names.join(", ")
+                );
+                return Err(CommandError::failed(what).hint(format!(
+                    "try again when one of them is connected; {FORCE_HINT}"
+                )));
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        Ok(())
+    }
 }

@@ -4,23 +4,24 @@
 //! the disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
 //! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::holdings::{BATCH_MAX, MemberHoldings};
+use super::holdings::{HoldingFinder, MemberHoldings};
+use super::reports::HandoverStatus;
 use super::rules::{HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step};
-use super::survivors::{describe_local_history, list_survivors};
-use super::take::{CommitHolding, TakeAnswer, TakeOffer};
-use super::wire::{CommitsRequest, ContentName};
-use super::{HandedCopies, HandoverService, HandoverStatus, holdings};
-use crate::base::id::{NodeId, Oid};
+use super::survivors::SurvivorFinder;
+use super::wire::{BATCH_MAX, CommitHolding, CommitsRequest, ContentName, TakeAnswer, TakeOffer};
+use crate::base::config::NodeOptions;
+use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
@@ -31,10 +32,18 @@ use crate::network::peers::MemberInfo;
 use crate::network::replicator::GOSSIPED_HEADS_MAX;
 use crate::network::replicator::exchange::oid_to_bytes;
 use crate::services::blocking::Blocking;
-use crate::services::copies::promises::DropTerms;
+use crate::services::copies::keep::KeepService;
+use crate::services::copies::pass_trigger::PassTrigger;
+use crate::services::copies::placement::PlacementService;
+use crate::services::copies::promises::{DropTerms, PromiseService};
 use crate::services::inventory::InventoryItem;
 use crate::services::inventory::kinds::{ContentKind, CopyHolding};
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
 use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::services::roles::RoleService;
+use crate::services::settings::SettingsService;
+use crate::services::volumes::VolumeService;
 use crate::volume::{Volume, VolumeResult};
 
 /// The files whose versions are handed over at the same time.
@@ -49,6 +58,42 @@ const OLD_RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// The pieces of content that a sentence names, and the sentences in a report.
 const EXAMPLES_MAX: usize = 3;
 const OBSTACLES_MAX: usize = 8;
+/// A command counts as waiting for this long after its last question.
+const AWAITED_TIME: Duration = Duration::from_secs(60);
+
+/// Gives this node's content to other members.
+pub(crate) struct ContentGiver {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promises: Arc<PromiseService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) passes: Arc<PassTrigger>,
+    pub(crate) holdings: Arc<HoldingFinder>,
+    pub(crate) survivors: Arc<SurvivorFinder>,
+    pub(crate) state: HandoverState,
+}
+
+/// The node's state for its handover.
+#[derive(Debug, Default)]
+pub(crate) struct HandoverState {
+    /// Set when `cellfs leave` begins. A copy may have rotted since a drain got its promise.
+    pub(super) needs_new_promises: AtomicBool,
+    pub(super) wake: Notify,
+    /// When a command last asked for the state.
+    pub(super) asked: Mutex<Option<Instant>>,
+    pub(super) status: Mutex<HandoverStatus>,
+}
+
+impl HandoverState {
+    fn is_awaited(&self) -> bool {
+        lock(&self.asked).is_some_and(|at| at.elapsed() < AWAITED_TIME)
+    }
+}
 
 /// Why something stays, and whether the cause may pass without anybody's help.
 type PassObstacle = (String, bool);
@@ -66,90 +111,13 @@ struct HeldCopy {
 
 /// A running pass.
 struct HandoverPass<'a> {
-    service: &'a Arc<HandoverService>,
+    service: &'a Arc<ContentGiver>,
     status: &'a Mutex<HandoverStatus>,
     handed: &'a Mutex<HandedCopies>,
     /// When anything last moved, and each member's count of received bytes.
     activity: Mutex<(Instant, BTreeMap<NodeId, u64>)>,
     /// For each obstacle, how much it holds up, and the first examples.
     obstacles: Mutex<BTreeMap<PassObstacle, (u64, Vec<String>)>>,
-}
-
-/// Runs a pass and publishes its end. Returns the time that listing the content took.
-pub(super) async fn run_pass(
-    service: &Arc<HandoverService>,
-    handed: &Mutex<HandedCopies>,
-) -> Duration {
-    let pass = HandoverPass {
-        service,
-        status: &service.state.status,
-        handed,
-        activity: Mutex::new((Instant::now(), BTreeMap::new())),
-        obstacles: Mutex::default(),
-    };
-    let number = {
-        let mut status = lock(pass.status);
-        status.passes_begun += 1;
-        status.passes_begun
-    };
-    pass.forget_stale_promises().await;
-    let began = Instant::now();
-    let volumes = pass.list_volumes().await;
-    let listing_time = began.elapsed();
-    let found = lock(pass.status).progress.files;
-    for (volume, copies) in &volumes {
-        match pass.hand_over_commits(volume).await {
-            Ok(()) => {
-                lock(pass.status).progress.volumes -= 1;
-                pass.hand_over_copies(volume, copies).await;
-            }
-            Err(obstacle) => pass.note(obstacle, || format!("volume {}", volume.name())),
-        }
-    }
-    pass.finish(number, found);
-    listing_time
-}
-
-/// Lists the copies that may be the last ones, or count for a number of copies. Blocking.
-fn list_held_copies(
-    service: &HandoverService,
-    volume: &Arc<Volume>,
-) -> CommandResult<Vec<HeldCopy>> {
-    // A flush also commits files that may be about to become local, so it needs a command.
-    if service.state.is_awaited() {
-        (volume.flush_path(&VolumePath::default())).map_err(CommandError::failed)?;
-    }
-    let (items, cell) = (
-        list_survivors(service, volume)?,
-        service.placement.cell_snapshot()?,
-    );
-    let placement = service.placement.volume_placement(&cell, volume.name());
-    let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {
-        let Some(head) = item.head else {
-            return Ok(None);
-        };
-        // A damaged copy may have chunks that no other node has.
-        let is_retained = volume.is_retained(&head);
-        if !is_retained && item.own_holding(volume) == CopyHolding::Incomplete {
-            return Ok(None);
-        }
-        let placed = match is_retained && service.roles.is_draining(service.members.id()) {
-            true => service.keep.item_by_head(volume, &head)?,
-            false => None,
-        };
-        let number = placed.as_ref().and_then(|it| it.copies).map(u32::from);
-        Ok(Some(HeldCopy {
-            item,
-            head,
-            owners: placed.and_then(|it| placement.owners_of(&it)),
-            needed: match is_retained {
-                true => service.options.copies.max(number.unwrap_or(1)),
-                false => 1,
-            },
-        }))
-    };
-    let copies = items.into_iter().filter_map(|it| describe(it).transpose());
-    (copies.collect::<VolumeResult<_>>()).map_err(CommandError::failed)
 }
 
 impl HandoverPass<'_> {
@@ -180,14 +148,11 @@ impl HandoverPass<'_> {
         }
         let mut all = Vec::new();
         for volume in self.service.volumes.all() {
-            let own = volume.clone();
-            let list = move |this: &Arc<HandoverService>| {
-                Ok((
-                    list_held_copies(this, &own)?,
-                    describe_local_history(this, &own),
-                ))
-            };
-            match self.service.blocking(list).await {
+            let listed = self.service.blocking_with(&volume, |this, it| {
+                let copies = this.list_held_copies(it)?;
+                Ok((copies, this.survivors.describe_local_history(it)))
+            });
+            match listed.await {
                 Ok((mut copies, local_history)) => {
                     if let Some(line) = local_history {
                         let why =
@@ -259,13 +224,8 @@ impl HandoverPass<'_> {
         let obstacles = std::mem::take(&mut *lock(&self.obstacles));
         let is_silent = lock(&self.activity).0.elapsed() >= timeouts::HANDOVER;
         let mut status = lock(self.status);
-        let end = match obstacles.keys().all(|(_, may_pass)| *may_pass) {
-            _ if obstacles.is_empty() && found == 0 => PassEnd::Complete,
-            _ if obstacles.is_empty() => PassEnd::Cleared,
-            _ if status.progress.files < found && !is_silent => PassEnd::Advanced,
-            true => PassEnd::Delayed,
-            false => PassEnd::Refused,
-        };
+        let has_moved = status.progress.files < found && !is_silent;
+        let end = PassEnd::judge(found, has_moved, obstacles.keys().map(|it| it.1));
         let describe = |((why, _), (count, examples)): (PassObstacle, (u64, Vec<String>))| {
             let more = match count - examples.len() as u64 {
                 0 => String::new(),
@@ -342,9 +302,8 @@ impl HandoverPass<'_> {
         if heads.len() <= GOSSIPED_HEADS_MAX / 2 || self.service.members.is_read_only {
             return;
         }
-        let own = volume.clone();
-        let cover = move |_: &_| own.cover(heads).map(drop).map_err(CommandError::failed);
-        if let Err(error) = self.service.blocking(cover).await {
+        let covered = (self.service).blocking_with(volume, |_, it| Ok(it.cover(heads)?));
+        if let Err(error) = covered.await {
             tracing::warn!(volume = %volume.name(), %error, "cannot create a cover commit");
         }
     }
@@ -395,7 +354,10 @@ impl HandoverPass<'_> {
         for batch in copies.chunks(BATCH_MAX) {
             let names: Vec<_> = batch.iter().map(|it| ContentName::of(&it.item)).collect();
             let connected = self.service.members.connected();
-            let answers = holdings::ask_members(self.service, volume, (&names, false), &connected);
+            let answers = self
+                .service
+                .holdings
+                .ask_members(volume, (&names, false), &connected);
             let mut files: Vec<Vec<_>> = Vec::new();
             for (copy, answers) in batch.iter().zip(answers.await) {
                 // The versions of a file go one by one, so that each needs only the chunks that differ.
@@ -503,7 +465,9 @@ impl HandoverPass<'_> {
                 }
             }
             let connected = node.members.connected();
-            let fresh = holdings::ask_members(node, volume, (&name, false), &connected);
+            let fresh = node
+                .holdings
+                .ask_members(volume, (&name, false), &connected);
             answers = fresh.await.pop().unwrap_or_default();
         }
         Ok(())
@@ -576,5 +540,88 @@ impl HandoverPass<'_> {
                 (why, false)
             }
         }
+    }
+}
+
+/// The copies for which other members have given their promises.
+#[derive(Debug, Default)]
+pub(super) struct HandedCopies {
+    /// The members at that time. When one of them goes, its promises are worth nothing.
+    members: Vec<NodeId>,
+    heads: HashSet<(VolumeName, Oid)>,
+    /// The members that have verified their git objects of a volume.
+    verifiers: HashSet<(VolumeName, NodeId)>,
+}
+
+impl ContentGiver {
+    /// Runs a pass and publishes its end. Returns the time that listing the content took.
+    pub(super) async fn run_pass(self: &Arc<Self>, handed: &Mutex<HandedCopies>) -> Duration {
+        let pass = HandoverPass {
+            service: self,
+            status: &self.state.status,
+            handed,
+            activity: Mutex::new((Instant::now(), BTreeMap::new())),
+            obstacles: Mutex::default(),
+        };
+        let number = {
+            let mut status = lock(pass.status);
+            status.passes_begun += 1;
+            status.passes_begun
+        };
+        pass.forget_stale_promises().await;
+        let began = Instant::now();
+        let volumes = pass.list_volumes().await;
+        let listing_time = began.elapsed();
+        let found = lock(pass.status).progress.files;
+        for (volume, copies) in &volumes {
+            match pass.hand_over_commits(volume).await {
+                Ok(()) => {
+                    lock(pass.status).progress.volumes -= 1;
+                    pass.hand_over_copies(volume, copies).await;
+                }
+                Err(obstacle) => pass.note(obstacle, || format!("volume {}", volume.name())),
+            }
+        }
+        pass.finish(number, found);
+        listing_time
+    }
+
+    /// Lists the copies that may be the last ones, or count for a number of copies. Blocking.
+    fn list_held_copies(&self, volume: &Arc<Volume>) -> CommandResult<Vec<HeldCopy>> {
+        // A flush also commits files that may be about to become local, so it needs a command.
+        if self.state.is_awaited() {
+            (volume.flush_path(&VolumePath::default()))?;
+        }
+        let (items, cell) = (
+            self.survivors.list_survivors(volume)?,
+            self.placement.cell_snapshot()?,
+        );
+        let placement = self.placement.volume_placement(&cell, volume.name());
+        let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {
+            let Some(head) = item.head else {
+                return Ok(None);
+            };
+            // A damaged copy may have chunks that no other node has.
+            let is_retained = volume.is_retained(&head);
+            if !is_retained && item.own_holding(volume) == CopyHolding::Incomplete {
+                return Ok(None);
+            }
+            let placed = match is_retained && self.roles.is_draining(self.members.id()) {
+                true => self.keep.item_by_head(volume, &head)?,
+                false => None,
+            };
+            let number = placed.as_ref().and_then(|it| it.copies).map(u32::from);
+            Ok(Some(HeldCopy {
+                item,
+                head,
+                owners: placed.and_then(|it| placement.owners_of(&it)),
+                needed: match is_retained {
+                    true => self.options.copies.max(number.unwrap_or(1)),
+                    false => 1,
+                },
+            }))
+        };
+        let copies = items.into_iter().filter_map(|it| describe(it).transpose());
+        (copies.collect::<VolumeResult<_>>()).map_err(CommandError::failed)
     }
 }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::rules::PassEnd;
+
 /// How far a node has got with giving its content to the other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -78,4 +80,14 @@ pub struct HealthReason {
     pub code: String,
     /// What is wrong, and what to do.
     pub message: String,
+}
+
+/// The state of a node's handover.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct HandoverStatus {
+    pub(super) passes_begun: u64,
+    /// The number and the end of the latest pass. Progress in the next pass makes it `Advanced`.
+    pub(super) finished: Option<(u64, PassEnd)>,
+    pub(super) progress: HandoverProgress,
 }

@@ -87,6 +87,23 @@ pub enum PassEnd {
     Refused,
 }
 
+impl PassEnd {
+    /// Judges a pass that began with `found` copies. `obstacles` says for each one whether it may pass.
+    pub(super) fn judge(
+        found: u64,
+        has_moved: bool,
+        obstacles: impl IntoIterator<Item = bool>,
+    ) -> Self {
+        match obstacles.into_iter().min() {
+            None if found == 0 => Self::Complete,
+            None => Self::Cleared,
+            Some(_) if has_moved => Self::Advanced,
+            Some(true) => Self::Delayed,
+            Some(false) => Self::Refused,
+        }
+    }
+}
+
 /// What a command is to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitVerdict {

@@ -2,109 +2,119 @@
 
 use std::sync::Arc;
 
-use super::HandoverService;
 use crate::base::clock;
 use crate::base::readable::format_count;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
+use crate::services::copies::keep::KeepService;
 use crate::services::inventory::kinds::ContentKind;
-use crate::services::inventory::{InventoryItem, visit_objects};
+use crate::services::inventory::{InventoryItem, InventoryService, visit_objects};
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
+use crate::services::retention::survey::ContentSurveyor;
 use crate::volume::{Volume, VolumeResult};
 
-/// Visits the content whose rules say `is_current`. Reads no history.
-pub(crate) fn visit_current(
-    service: &HandoverService,
-    volume: &Arc<Volume>,
-    visit: &mut dyn FnMut(InventoryItem),
-) -> VolumeResult<()> {
-    service.keep.scan_now(volume)?;
-    let mut pushed = service
-        .inventory
-        .with_version_index(volume, |index| index.ref_tip_contents(volume))?;
-    for (id, head) in service.inventory.state.current_files(volume)? {
-        // A faulty member may have written an invalid manifest, which nobody can fetch.
-        if let Ok(manifest) = volume.manifest_head(&head) {
-            pushed.remove(&manifest.sha256);
-            visit(InventoryItem {
-                file: Some((id, None)),
-                ..InventoryItem::new(volume, ContentKind::File, manifest.sha256, Some(head))
-            });
-        }
-    }
-    visit_objects(&service.inventory, volume, &mut |item| {
-        pushed.remove(&item.sha256);
-        visit(item);
-    })?;
-    for sha256 in pushed {
-        let head = service.objects.object_head(volume, sha256.0)?;
-        visit(InventoryItem::new(
-            volume,
-            ContentKind::LfsFile,
-            sha256,
-            head,
-        ));
-    }
-    Ok(())
+/// Lists the content that must survive this node.
+pub(crate) struct SurvivorFinder {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) surveyor: Arc<ContentSurveyor>,
 }
 
-/// Lists all content whose rules say `must_survive`, wherever it is. The versions of a file follow
-/// each other, latest first.
-pub(crate) fn list_survivors(
-    service: &HandoverService,
-    volume: &Arc<Volume>,
-) -> CommandResult<Vec<InventoryItem>> {
-    let mut items = Vec::new();
-    let setting = service.inventory.stored_policy(volume.name());
-    let survey = service
-        .retention
-        .survey(volume, setting, &service.members.connected())?;
-    visit_objects(&service.inventory, volume, &mut |item| {
-        let kind = survey.contents.get(&item.sha256).map(|it| it.kind);
-        items.extend((kind != Some(ContentKind::File)).then_some(item));
-    })
-    .map_err(CommandError::failed)?;
-    for (sha256, content) in survey.contents {
-        if !content.kind.rules().must_survive || content.kind == ContentKind::Object {
-            continue;
+impl SurvivorFinder {
+    /// Visits the content whose rules say `is_current`. Reads no history.
+    pub(crate) fn visit_current(
+        &self,
+        volume: &Arc<Volume>,
+        visit: &mut dyn FnMut(InventoryItem),
+    ) -> VolumeResult<()> {
+        self.keep.scan_now(volume)?;
+        let mut pushed = self
+            .inventory
+            .with_version_index(volume, |index| index.ref_tip_contents(volume))?;
+        for (id, head) in self.inventory.state.current_files(volume)? {
+            // A faulty member may have written an invalid manifest, which nobody can fetch.
+            if let Ok(manifest) = volume.manifest_head(&head) {
+                pushed.remove(&manifest.sha256);
+                visit(InventoryItem {
+                    file: Some((id, None)),
+                    ..InventoryItem::new(volume, ContentKind::File, manifest.sha256, Some(head))
+                });
+            }
         }
-        let heads = content.heads.iter().copied().map(Some);
-        items.extend(
-            (heads.chain(content.heads.is_empty().then_some(None))).map(|head| InventoryItem {
-                file: content.file,
-                deleted: content.deleted.clone(),
-                ..InventoryItem::new(volume, content.kind, sha256, head)
-            }),
-        );
+        visit_objects(&self.inventory, volume, &mut |item| {
+            pushed.remove(&item.sha256);
+            visit(item);
+        })?;
+        for sha256 in pushed {
+            let head = self.objects.object_head(volume, sha256.0)?;
+            visit(InventoryItem::new(
+                volume,
+                ContentKind::LfsFile,
+                sha256,
+                head,
+            ));
+        }
+        Ok(())
     }
-    items.sort_by_key(|it| {
-        let (id, removed) = it.file.unzip();
-        (
-            id.is_none(),
-            id,
-            it.kind,
-            std::cmp::Reverse(removed),
-            it.sha256,
-        )
-    });
-    Ok(items)
-}
 
-/// Describes the commits before a cut that this node has spared and the policy keeps. No request
-/// carries them to another member. Commits that stay only because they arrived late do not count.
-pub(crate) fn describe_local_history(service: &HandoverService, volume: &Volume) -> Option<String> {
-    let local = volume.remover().local_history();
-    let rule = service.inventory.stored_history_rule(volume.name());
-    let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
-    let cut =
-        (volume.removals().ok()).and_then(|removals| removals.complete_from(volume.commit_times()));
-    let is_cut_early = horizon_ms
-        .zip(cut)
-        .is_none_or(|(ms, cut)| cut.latest_ms > ms);
-    (!local.snapshots.is_empty() || !local.tips.is_empty() && is_cut_early).then(|| {
-        let count = local.commits + local.snapshots.len() as u64;
-        let commits = format_count(count, "commit", "commits");
-        format!(
-            "volume {}: {commits} from before a cut that came too early",
-            volume.name()
-        )
-    })
+    /// Lists all content whose rules say `must_survive`, wherever it is. The versions of a file follow
+    /// each other, latest first.
+    pub(crate) fn list_survivors(&self, volume: &Arc<Volume>) -> CommandResult<Vec<InventoryItem>> {
+        let mut items = Vec::new();
+        let setting = self.inventory.stored_policy(volume.name());
+        let survey = self
+            .surveyor
+            .survey(volume, setting, &self.members.connected())?;
+        visit_objects(&self.inventory, volume, &mut |item| {
+            let kind = survey.contents.get(&item.sha256).map(|it| it.kind);
+            items.extend((kind != Some(ContentKind::File)).then_some(item));
+        })?;
+        for (sha256, content) in survey.contents {
+            if !content.kind.rules().must_survive || content.kind == ContentKind::Object {
+                continue;
+            }
+            let heads = content.heads.iter().copied().map(Some);
+            items.extend(
+                (heads.chain(content.heads.is_empty().then_some(None))).map(|head| InventoryItem {
+                    file: content.file,
+                    deleted: content.deleted.clone(),
+                    ..InventoryItem::new(volume, content.kind, sha256, head)
+                }),
+            );
+        }
+        items.sort_by_key(|it| {
+            let (id, removed) = it.file.unzip();
+            (
+                id.is_none(),
+                id,
+                it.kind,
+                std::cmp::Reverse(removed),
+                it.sha256,
+            )
+        });
+        Ok(items)
+    }
+
+    /// Describes the commits before a cut that this node has spared and the policy keeps. No request
+    /// carries them to another member. Commits that stay only because they arrived late do not count.
+    pub(crate) fn describe_local_history(&self, volume: &Volume) -> Option<String> {
+        let local = volume.remover().local_history();
+        let rule = self.inventory.stored_history_rule(volume.name());
+        let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
+        let cut = (volume.removals().ok())
+            .and_then(|removals| removals.complete_from(volume.commit_times()));
+        let is_cut_early = horizon_ms
+            .zip(cut)
+            .is_none_or(|(ms, cut)| cut.latest_ms > ms);
+        (!local.snapshots.is_empty() || !local.tips.is_empty() && is_cut_early).then(|| {
+            let count = local.commits + local.snapshots.len() as u64;
+            let commits = format_count(count, "commit", "commits");
+            format!(
+                "volume {}: {commits} from before a cut that came too early",
+                volume.name()
+            )
+        })
+    }
 }

@@ -1,26 +1,18 @@
-//! The questions about content that members ask each other, and their handlers.
+//! The questions about content that members ask each other.
 //!
 //! An answer can take long, so the member sends heartbeats while it works. Release 0.1.0 refuses all of
-//! these requests. Threads: the runtime.
+//! these requests.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::holdings::BATCH_MAX;
-use super::reports::LossReport;
-use super::take::{CommitHolding, TakeAnswer, TakeOffer};
-use super::{HandoverService, HandoverStatus, availability, holdings, losses, own_status, take};
+use super::reports::{HandoverStatus, LossReport};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
-use crate::control::failure::CommandResult;
 use crate::network::replicator::exchange::oid_to_bytes;
-use crate::network::request::{
-    JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable,
-};
-use crate::services::blocking::Blocking;
+use crate::network::request::{JsonText, LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 use crate::services::inventory::InventoryItem;
 use crate::services::inventory::kinds::CopyHolding;
 
@@ -30,6 +22,8 @@ const CONTENT_BYTES_MAX: usize = 32 + 1 + 20;
 const REPORT_BYTES_MAX: usize = 4 << 20;
 /// The requests of one kind that are answered at once.
 const ANSWERED_MAX: usize = 128;
+/// The most pieces of content in one question.
+pub(crate) const BATCH_MAX: usize = 1024;
 
 /// Identifies content to a member that may lack its manifest, or the entry for its SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -132,35 +126,42 @@ impl PeerRequest for UnavailableRequest {
     const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-impl HandoverService {
-    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
-        table.serve(self, |this, peer, it: HoldingsRequest| async move {
-            let verifies = it.verifies && this.members.may_write(peer);
-            let list = move |this: &Arc<Self>| {
-                Ok(holdings::list_own(this, &it.volume, &it.contents, verifies))
-            };
-            this.blocking(list).await
-        });
-        table.serve(self, |this, peer, offer: TakeOffer| async move {
-            let answer = take::take_content(&this, peer, offer).await;
-            CommandResult::Ok(answer.unwrap_or_else(|error| TakeAnswer::Refused(error.what)))
-        });
-        table.serve(self, |this, peer, it: CommitsRequest| async move {
-            take::confirm_commits(&this, peer, it.volume, (it.heads, it.verifies)).await
-        });
-        table.serve(self, |this, _, HandoverRequest| async move {
-            CommandResult::Ok(JsonText(own_status(&this)))
-        });
-        table.serve(self, |this, _, LossesRequest(subject, volume)| async move {
-            losses::list_in_own_volumes(&this, subject, volume)
-                .await
-                .map(JsonText)
-        });
-        table.serve(self, |this, _, UnavailableRequest(volume)| async move {
-            let found = availability::search(&this).await?;
-            CommandResult::Ok(found.get(&volume).and_then(|it| it.unavailable.clone()))
-        });
-    }
+/// A request to fetch and keep content.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct TakeOffer {
+    pub(crate) volume: VolumeName,
+    pub(crate) content: ContentName,
+    /// A later version of the same file, which shares chunks with the content.
+    pub(crate) base: Option<[u8; 20]>,
+    pub(crate) is_current: bool,
+    /// Whether the content waits for a commit that names it.
+    pub(crate) is_upload: bool,
+}
+
+/// The answer to a [`TakeOffer`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum TakeAnswer {
+    /// The content is complete and retained.
+    Kept,
+    /// The download runs. The number changes whenever the node receives content.
+    Fetching(u64),
+    /// The node does not take the content, for this reason.
+    Refused(String),
+}
+
+/// What a member has of the commits of a node that goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CommitHolding {
+    /// The commits and the catalog of objects are on the member's disk.
+    Durable,
+    /// The number changes whenever the member receives commits.
+    Fetching(u64),
+    /// The member does not store the volume.
+    NotStored,
+    /// The member has packs that it cannot repair.
+    Damaged,
+    /// The member is going itself.
+    Going,
 }
 
 #[cfg(test)]

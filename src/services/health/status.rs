@@ -7,10 +7,10 @@ use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, Vol
 use crate::base::id::NodeId;
 use crate::network::peers;
 use crate::network::peers::{MemberState, PeerRefusal};
-use crate::services::handover;
 use crate::services::members::commands::state_name;
 use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
 use crate::services::replication::reports::PeerStatus;
+use crate::services::replication::traffic::PAUSE_WARNING;
 use crate::volume::Volume;
 
 /// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
@@ -22,9 +22,9 @@ pub(crate) fn has_shadowed_entry(v: &Volume) -> bool {
 }
 
 pub(crate) fn peer_status(
+    state: Option<&BTreeMap<String, String>>,
     m: peers::MemberInfo,
     lags: &BTreeMap<NodeId, u64>,
-    state: Option<&BTreeMap<String, String>>,
 ) -> PeerStatus {
     PeerStatus {
         free_bytes: state.and_then(gossiped_disk).map(|disk| disk.free_bytes),
@@ -47,24 +47,28 @@ pub(crate) fn peer_status(
 }
 
 impl HealthService {
+    /// Returns a warning for `cellfs status` while this node keeps nothing.
+    fn describe_drain(&self) -> Option<String> {
+        self.roles.is_draining(self.members.id()).then(|| {
+            let name = &self.options.name;
+            format!(
+                "this node is draining and keeps no large content; undo: cellfs drain {name} --cancel"
+            )
+        })
+    }
+
     pub(crate) fn current_status(&self) -> NodeStatus {
-        let all = self
-            .members
-            .peers()
-            .map(|p| p.members())
-            .unwrap_or_default();
-        let lags = self.replication.peer_lags();
-        let states = self.members.peers().map(|p| p.states()).unwrap_or_default();
+        let (peers, lags) = (self.members.peers(), self.replication.peer_lags());
+        let all = peers.map(|it| it.members()).unwrap_or_default();
+        let states = peers.map(|it| it.states()).unwrap_or_default();
         let free_bytes = self.events.report_disk_space().map(|disk| disk.free_bytes);
         let mut warnings = self.warnings();
         warnings.extend(self.members.refusal_warnings());
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
-        warnings.extend(handover::describe_drain(&self.handover));
-        let is_paused = self.members.peers().is_some_and(|it| it.is_paused());
-        warnings.extend(
-            is_paused.then(|| crate::services::replication::traffic::PAUSE_WARNING.to_owned()),
-        );
+        warnings.extend(self.describe_drain());
+        let is_paused = peers.is_some_and(|it| it.is_paused());
+        warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
         for volume in self.volumes.all() {
             warnings.extend(self.volumes.attribute_warnings(&volume));
@@ -76,11 +80,7 @@ impl HealthService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             name: self.options.name.clone(),
             listen: self.options.listen.to_string(),
-            cell: self
-                .members
-                .peers()
-                .map(|p| p.cell().to_string())
-                .unwrap_or_default(),
+            cell: peers.map(|it| it.cell().to_string()).unwrap_or_default(),
             state: self.options.state.clone(),
             free_bytes,
             mirrors: self.mirrors.mirror_statuses(),
@@ -88,8 +88,7 @@ impl HealthService {
             peers: all
                 .into_iter()
                 .filter(|m| !matches!(m.state, MemberState::Us | MemberState::Pending { .. }))
-                .map(|m| (states.get(&m.node), m))
-                .map(|(state, m)| peer_status(m, &lags, state))
+                .map(|m| peer_status(states.get(&m.node), m, &lags))
                 .collect(),
             mounts: self.folders.list(),
             jobs: self.jobs.reports(),
@@ -135,7 +134,7 @@ impl HealthService {
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let clocks = crate::services::retention::clocks::warnings(&self.retention).into_iter();
+        let clocks = self.clocks.list_warnings().into_iter();
         let volumes = self.volumes.all();
         let full = volumes.iter().filter(|v| v.is_waiting_for_space()).map(|v| {
             format!(

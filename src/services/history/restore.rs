@@ -109,10 +109,7 @@ impl RestorableContent {
             } else if let Some(sha256) = self.read_pointer(&entry) {
                 let _skipped_later = Handle::current()
                     .block_on(service.objects.learn_manifest(&self.volume, sha256));
-                let head = service
-                    .objects
-                    .object_head(&self.volume, sha256.0)
-                    .map_err(CommandError::failed)?;
+                let head = service.objects.object_head(&self.volume, sha256.0)?;
                 self.pointers.extend(head.map(|head| (entry.blob, head)));
             }
         }
@@ -222,7 +219,9 @@ fn verify_large(
     // One intact copy is enough, so the members are asked in turn.
     for peer in service.members.connected() {
         let members = [peer];
-        let asking = holdings::ask_members(&service.handover, volume, (&lacking, true), &members);
+        let asking = service
+            .holdings
+            .ask_members(volume, (&lacking, true), &members);
         let mut answers = Handle::current().block_on(asking).into_iter();
         lacking.retain(|name| {
             let is_held = answers.next().is_some_and(|it| holdings::is_held(&it));
@@ -272,17 +271,16 @@ impl HistoryService {
         // Resolve the time before committing pending writes, so `1s` means a second before the command.
         let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
         refuse_filtered_tree(&volume, &past, request)?;
-        volume.flush_path(&path).map_err(CommandError::failed)?;
+        volume.flush_path(&path)?;
         // A git commit says nothing about the files that clones do not see, so those stay.
         let past = match past.plain_commit().is_some()
             && past.find(&path)?.is_some_and(|it| it.dir.is_some())
         {
-            true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))
-                .map_err(CommandError::failed)?,
+            true => (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))?,
             false => past,
         };
         let mut hidden = HashSet::new();
-        let local_entries = volume.local_entries().map_err(CommandError::failed)?;
+        let local_entries = volume.local_entries()?;
         for local in local_entries.into_iter().filter_map(|it| it.path) {
             if path.starts_with(&local) {
                 return Err(refusal(&path, &spec, SkipReason::Local));
@@ -300,7 +298,7 @@ impl HistoryService {
         let heads = content.list_large(self, request)?;
         // Held content counts as in use, so what has expired is noted first.
         if !heads.is_empty() {
-            self.retention.refresh_expired(&volume)?;
+            self.surveyor.refresh_expired(&volume)?;
         }
         let expired: HashSet<Oid> = heads
             .iter()
@@ -346,7 +344,7 @@ impl HistoryService {
                 changes: plan.changes,
             })
         });
-        let (report, commit) = made.map_err(CommandError::failed)??;
+        let (report, commit) = made??;
         Ok(ChangeReport {
             commit: commit.map(|it| it.to_string()),
             ..report

@@ -1,17 +1,24 @@
-//! Completes the log of a volume or a directory, of which `git log` lists the replicated part.
+//! Serves `cellfs log`. For a volume or a directory, `git log` lists the replicated part.
 //!
-//! Threads: any that may block.
+//! Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 
-use super::cut_entry;
+use super::commands::LogCommand;
 use super::reports::LogEntry;
+use super::{HistoryService, use_current_name};
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
-use crate::control::failure::CommandResult;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::history_tip;
-use crate::model::history::VolumeHistory;
+use crate::model::history::{HistoryError, VolumeHistory};
+use crate::model::record::model::FileKind;
+use crate::services::blocking::Blocking;
 use crate::volume::Volume;
+use crate::volume::error::VolumeError;
 
 /// Corrects the times of `entries`, and continues below the cut of the history up to `limit`.
 pub(crate) fn complete(
@@ -48,4 +55,151 @@ pub(crate) fn complete(
     }
     entries.truncate(limit);
     Ok(())
+}
+
+/// Returns the entry of a log that stands for the commits before a cut.
+pub(crate) fn cut_entry(time: i64) -> LogEntry {
+    LogEntry {
+        time,
+        summary: "earlier changes".to_owned(),
+        expired: true,
+        ..LogEntry::default()
+    }
+}
+
+/// Lists the commits leading to the view, newest first. Runs `git log`, to reuse git's path
+/// filtering.
+pub(crate) async fn log(
+    v: &Volume,
+    path: Option<VolumePath>,
+    limit: u32,
+) -> CommandResult<Vec<LogEntry>> {
+    let heads: Vec<String> = v
+        .view()
+        .heads
+        .iter()
+        .filter_map(|h| h.content.map(|c| c.to_string()))
+        .collect();
+    if heads.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut git = tokio::process::Command::new("git");
+    git.env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .env("GIT_CONFIG_NOSYSTEM", "1")
+        .arg("--git-dir")
+        .arg(v.repo().path())
+        .args(["log", "--date-order", "--format=%H%x00%at%x00%an%x00%s"])
+        .arg(format!("--max-count={limit}"))
+        .args(heads)
+        .arg("--");
+    if let Some(p) = path.filter(|p| !p.is_root()) {
+        let spec = [b":(top,literal)", p.as_bytes()].concat();
+        git.arg(OsStr::from_bytes(&spec));
+    }
+    let out = git.output().await.map_err(|e| {
+        CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
+    })?;
+    if !out.status.success() {
+        return Err(CommandError::failed(
+            String::from_utf8_lossy(&out.stderr).trim().to_owned(),
+        ));
+    }
+    let text = String::from_utf8_lossy(&out.stdout);
+    let entry = |line: &str| {
+        let mut parts = line.split('\0');
+        Some(LogEntry {
+            id: parts.next()?.to_owned(),
+            time: parts.next()?.parse().ok()?,
+            author: parts.next()?.to_owned(),
+            summary: parts.next()?.to_owned(),
+            ..LogEntry::default()
+        })
+    };
+    Ok(text.lines().filter_map(entry).collect())
+}
+
+impl HistoryService {
+    /// Lists the commits of a file, a directory or a volume, newest first.
+    pub(crate) async fn list_commits(
+        self: &Arc<Self>,
+        what: LogCommand,
+    ) -> CommandResult<Vec<LogEntry>> {
+        let v = self.volumes.require(what.volume.clone())?;
+        let of = what.clone();
+        match self.blocking(move |this| this.file_log(&of)).await? {
+            Some(entries) => Ok(entries),
+            None => {
+                self.blocking_with(&v, |_, it| Ok(it.flush_held()?)).await?;
+                let mut entries = log(&v, what.path.clone(), what.limit).await?;
+                let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
+                let extend = move |this: &Arc<Self>| {
+                    let path = what.path.unwrap_or_default();
+                    complete(&this.volumes.history(&v), &v, &path, &mut entries, limit)
+                        .map(|()| entries)
+                };
+                self.blocking(extend).await
+            }
+        }
+    }
+
+    /// Returns the history of a file, or `None` if the path is a directory.
+    pub(crate) fn file_log(&self, what: &LogCommand) -> CommandResult<Option<Vec<LogEntry>>> {
+        let v = self.volumes.require(what.volume.clone())?;
+        let Some(path) = what.path.as_ref().filter(|p| !p.is_root()) else {
+            return Ok(None);
+        };
+        let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
+        let history = self.volumes.history(&v);
+        let read = || history.file_log(&history_tip(&v.view()), path, limit);
+        let events = match v.repo().read_across_prunes(read) {
+            Ok(events) => events,
+            Err(HistoryError::NotFile(_)) => return Ok(None),
+            Err(e) => return Err(e.into()),
+        };
+        if events
+            .iter()
+            .any(|e| matches!(e.content, Some((FileKind::Large, _))))
+        {
+            self.surveyor.refresh_expired(&v)?;
+        }
+        let is_cut =
+            events.len() < limit && events.last().is_none_or(|it| !it.what.contains(&"created"));
+        let names = self.members.names();
+        let entry = |e: crate::model::history::file::FileHistoryEvent| {
+            let refusal = e
+                .content
+                .and_then(|(kind, blob)| v.check_readable(kind, blob).err());
+            let mut author = e.author;
+            if e.message.is_none() {
+                use_current_name(&mut author, &e.node, &names);
+            }
+            let mut summary = e.what.join(", ");
+            if let Some(from) = &e.from {
+                summary += &format!(" from {from}");
+            }
+            if let Some(message) = &e.message {
+                summary += &format!(": {message}");
+            }
+            LogEntry {
+                id: e.id,
+                time: e.time,
+                author,
+                summary,
+                node: Some(e.node),
+                what: e.what.iter().map(|w| (*w).to_owned()).collect(),
+                path: Some(e.path),
+                from: e.from,
+                expired: matches!(refusal, Some(VolumeError::Expired)),
+                purged: matches!(refusal, Some(VolumeError::Purged)),
+            }
+        };
+        let mut entries: Vec<_> = events.into_iter().map(entry).collect();
+        let from = self
+            .volumes
+            .history(&v)
+            .complete_from(&history_tip(&v.view()))?;
+        entries.extend(from.filter(|_| is_cut).map(cut_entry));
+        Ok(Some(entries))
+    }
 }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::MessageService;
-use super::key_values::current_members;
+use super::{MessageService, current_members};
 use crate::control::command;
 use crate::control::table::CommandTable;
 use crate::services::blocking::Blocking;

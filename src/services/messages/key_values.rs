@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use super::MessageService;
 use super::commands::MemberEntries;
+use super::{MessageService, current_members};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{durable, text_file};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::gossip::limits;
-use crate::network::peers::{MemberInfo, MemberState, PeerNetwork};
+use crate::network::peers::{MemberState, PeerNetwork};
 use crate::services::members::state_keys::ENTRY_PREFIX;
 
 const _: () = assert!(
@@ -103,14 +103,6 @@ impl MessageService {
             entries: entries.collect(),
         })
     }
-}
-
-/// Returns the members by name, without former members and joiners.
-pub(crate) fn current_members(peers: &PeerNetwork) -> Vec<MemberInfo> {
-    let mut members = peers.members();
-    members.retain(|member| peers.is_member(member.node));
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-    members
 }
 
 fn check_limits(entries: &BTreeMap<String, String>) -> Result<(), crate::gossip::GossipError> {

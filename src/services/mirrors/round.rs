@@ -123,8 +123,7 @@ impl<'a> MirrorRound<'a> {
         volume: &Arc<Volume>,
         work: impl FnOnce(&Volume) -> VolumeResult<T> + Send + 'static,
     ) -> Result<T, MirrorError> {
-        let volume = volume.clone();
-        let done = (self.service).blocking(move |_| work(&volume).map_err(CommandError::failed));
+        let done = (self.service).blocking_with(volume, |_, it| Ok(work(it)?));
         Ok(done.await?)
     }
 

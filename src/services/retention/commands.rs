@@ -2,11 +2,10 @@
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
-pub(crate) mod loss;
+mod loss;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +26,6 @@ use crate::services::inventory::policy::PolicySetting;
 use crate::volume::removal::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 
-/// How long a new policy waits for the gossip of members that have just connected.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
-const GOSSIP_POLL: Duration = Duration::from_millis(50);
 /// Limits of `--history-of`, which keep the setting small.
 const PATTERNS_MAX: usize = 16;
 const PATTERN_BYTES_MAX: usize = 100;
@@ -131,10 +127,9 @@ impl RetentionService {
         table.add(self, |this, command| async move {
             this.retention(command).await
         });
-        table.add(
-            self,
-            |this, command| async move { this.purge(command).await },
-        );
+        table.add(self, |this, command| async move {
+            this.purges.purge(command).await
+        });
         table.add(self, |this, GcCommand| async move {
             this.collect_garbage().await
         });
@@ -154,7 +149,7 @@ impl RetentionService {
                     CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d")
                 })?;
                 check_history(&policy, request.history.as_deref())?;
-                self.require_support("set a policy").await?;
+                self.presence.require_support("set a policy").await?;
                 Some(PolicySetting {
                     policy,
                     is_default: false,
@@ -176,7 +171,7 @@ impl RetentionService {
             (Some(_), Some(setting)) => {
                 let (volume, rule) = (volume.clone(), rule.clone());
                 let measure =
-                    move |this: &Arc<Self>| loss::measure(this, &volume, setting, rule.as_ref());
+                    move |this: &Arc<Self>| this.measure_loss(&volume, setting, rule.as_ref());
                 Some(self.blocking(measure).await?)
             }
         };
@@ -189,11 +184,11 @@ impl RetentionService {
                 .await?;
         }
         self.blocking(move |this| {
-            this.observe_members();
+            this.presence.observe_members();
             let connected = this.members.connected();
             let survey = match request.dry_run {
-                true => this.survey(&volume, setting, &connected)?,
-                false => this.survey_stored_policy(&volume, &connected)?,
+                true => this.surveyor.survey(&volume, setting, &connected)?,
+                false => this.surveyor.survey_stored_policy(&volume, &connected)?,
             };
             let mut report = RetentionReport {
                 volume: volume.name().to_string(),
@@ -203,36 +198,12 @@ impl RetentionService {
                 loss,
                 ..RetentionReport::default()
             };
-            this.measure(&volume, &survey, &mut report)
-                .map_err(CommandError::failed)?;
-            let history = rule.map(|rule| this.report_history(&volume, &rule));
-            report.history = history.transpose().map_err(CommandError::failed)?;
+            this.measure(&volume, &survey, &mut report)?;
+            let history = rule.map(|rule| this.cutter.report_history(&volume, &rule));
+            report.history = history.transpose()?;
             Ok(report)
         })
         .await
-    }
-
-    /// Fails unless every member is known to run a release with retention.
-    pub(crate) async fn require_support(&self, action: &str) -> CommandResult<()> {
-        let deadline = tokio::time::Instant::now() + GOSSIP_TIMEOUT;
-        loop {
-            let mut members = self.members.others();
-            members.retain(|member| !self.supports_retention(member.node));
-            if members.is_empty() {
-                return Ok(());
-            }
-            if tokio::time::Instant::now() >= deadline {
-                let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
-                let what = format!(
-                    "cannot {action}: these members have not been seen with a release that has \
-                     retention: {}",
-                    names.join(", ")
-                );
-                return Err(CommandError::failed(what)
-                    .hint("upgrade and start them, or remove them with: cellfs forget NODE"));
-            }
-            tokio::time::sleep(GOSSIP_POLL).await;
-        }
     }
 
     /// Adds the stored amounts to a report. A shared chunk counts for the first reason to keep it.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::RetentionService;
+use super::expiry::ExpiryService;
 use super::survey::ContentSurvey;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::stamp::Dot;
@@ -47,37 +47,35 @@ impl PeerRequest for ConsentRequest {
     const SERVED_MAX: usize = 4;
 }
 
-pub(super) async fn find_needed(
-    service: Arc<RetentionService>,
-    _: NodeId,
-    request: ConsentRequest,
-) -> CommandResult<Option<Vec<bool>>> {
-    if service.volumes.get(&request.volume).is_none()
-        && !service
-            .roles
-            .hosts_volume(service.members.id(), &request.volume)
-    {
-        // This node will never get the volume, so waiting for its commits would block forever.
-        return Ok(Some(vec![false; request.files.len()]));
-    }
-    let caught_up = || async {
-        let volume = service.volumes.get(&request.volume)?;
-        volume.view().contains(&request.heads).then_some(volume)
-    };
-    let waiting = async {
-        loop {
-            if let Some(volume) = service.volumes.check_or_wait(caught_up()).await {
-                return volume;
-            }
+impl ExpiryService {
+    pub(super) async fn find_needed(
+        self: Arc<Self>,
+        _: NodeId,
+        request: ConsentRequest,
+    ) -> CommandResult<Option<Vec<bool>>> {
+        if !self.volumes.stores(&request.volume) {
+            // This node will never get the volume, so waiting for its commits would block forever.
+            return Ok(Some(vec![false; request.files.len()]));
         }
-    };
-    let Ok(volume) = timeout(CATCH_UP_TIMEOUT, waiting).await else {
-        return Ok(None);
-    };
-    service
-        .blocking(move |this| {
-            this.observe_members();
-            let survey = this.survey_stored_policy(&volume, &this.members.connected())?;
+        let caught_up = || async {
+            let volume = self.volumes.get(&request.volume)?;
+            volume.view().contains(&request.heads).then_some(volume)
+        };
+        let waiting = async {
+            loop {
+                if let Some(volume) = self.volumes.check_or_wait(caught_up()).await {
+                    return volume;
+                }
+            }
+        };
+        let Ok(volume) = timeout(CATCH_UP_TIMEOUT, waiting).await else {
+            return Ok(None);
+        };
+        self.blocking(move |this| {
+            this.presence.observe_members();
+            let survey = this
+                .surveyor
+                .survey_stored_policy(&volume, &this.members.connected())?;
             let is_needed = |sha256| {
                 let reason = survey
                     .contents
@@ -89,9 +87,8 @@ pub(super) async fn find_needed(
             Ok(Some(request.files.into_iter().map(is_needed).collect()))
         })
         .await
-}
+    }
 
-impl RetentionService {
     /// Removes from `files` the content that a member needs or has not answered for. Returns the
     /// reason if any content was removed.
     pub(crate) async fn ask_for_consent(
@@ -111,7 +108,7 @@ impl RetentionService {
                 let answer = match answer {
                     Some(Some(flags)) if flags.len() == batch.len() => Ok(flags),
                     Some(None) => Err("has not received the latest commits"),
-                    _ => Err(self.explain_silence(peer)),
+                    _ => Err(self.presence.explain_silence(peer)),
                 };
                 let why = answer.as_ref().err().copied();
                 // Missing knowledge keeps content.
@@ -126,14 +123,6 @@ impl RetentionService {
         }
         files.retain(|it| !needed.contains(it));
         blocked
-    }
-
-    /// Says why a member has not answered a request about retention.
-    pub(super) fn explain_silence(&self, peer: NodeId) -> &'static str {
-        match self.supports_retention(peer) {
-            true => "does not answer",
-            false => "runs a release without retention; upgrade that node",
-        }
     }
 }
 

@@ -11,27 +11,6 @@ use crate::storage::git::gc;
 use crate::storage::git::gc::RepoSize;
 use crate::volume::Volume;
 
-impl RetentionService {
-    /// Deletes expired content, cuts the history, and compacts the repository of each volume.
-    pub(crate) async fn collect_garbage(self: &Arc<Self>) -> CommandResult<Vec<VolumeGcReport>> {
-        let mut out = Vec::new();
-        for v in self.volumes.all() {
-            let begin = Instant::now();
-            // Deleting comes first, because compacting needs free space.
-            let mut expiry = self.delete_expired(&v).await?;
-            let before = gc::size(v.repo().path()).map_err(CommandError::failed)?;
-            let refusal = self.cut_history(&v).await?;
-            expiry.blocked = expiry.blocked.or(refusal);
-            self.remove_objects(&v).await?;
-            let pruned_from =
-                (!v.removals().map_err(CommandError::failed)?.is_empty()).then_some(before);
-            let compact = move |_: &_| compact_repository(&v, begin, pruned_from, expiry);
-            out.push(self.blocking(compact).await?);
-        }
-        Ok(out)
-    }
-}
-
 fn compact_repository(
     v: &Volume,
     begin: Instant,
@@ -53,4 +32,24 @@ fn compact_repository(
         seconds: begin.elapsed().as_secs_f64(),
         expiry,
     })
+}
+
+impl RetentionService {
+    /// Deletes expired content, cuts the history, and compacts the repository of each volume.
+    pub(crate) async fn collect_garbage(self: &Arc<Self>) -> CommandResult<Vec<VolumeGcReport>> {
+        let mut out = Vec::new();
+        for v in self.volumes.all() {
+            let begin = Instant::now();
+            // Deleting comes first, because compacting needs free space.
+            let mut expiry = self.expiry.delete_expired(&v).await?;
+            let before = gc::size(v.repo().path()).map_err(CommandError::failed)?;
+            let refusal = self.cutter.cut_history(&v).await?;
+            expiry.blocked = expiry.blocked.or(refusal);
+            self.pruner.remove_objects(&v).await?;
+            let pruned_from = (!v.removals()?.is_empty()).then_some(before);
+            let compact = move |_: &_| compact_repository(&v, begin, pruned_from, expiry);
+            out.push(self.blocking(compact).await?);
+        }
+        Ok(out)
+    }
 }

@@ -1,54 +1,45 @@
-//! Questions to connected members: how far their purges are, whether they store a volume, and whether
-//! they agree to a cut.
+//! Questions to connected members: whether they agree to a cut, and which commits they have had for
+//! the whole period of the policy.
 //!
-//! A release without retention resets the stream, which counts as no answer. Threads: the runtime.
+//! A release without a question resets the stream, which counts as no answer. Threads: the runtime.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{RetentionService, majority};
+use super::clocks::ClockWatch;
+use super::majority;
+use super::presence::PresenceTracker;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::{clock, timeouts};
-use crate::control::failure::{CommandError, CommandResult};
-use crate::network::replicator::exchange::oid_to_bytes;
-use crate::network::request::{
-    LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind, RequestTable,
-};
+use crate::control::failure::CommandResult;
+use crate::model::lifetime::VersionVector;
+use crate::network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
 use crate::services::blocking::Blocking;
+use crate::services::inventory::InventoryService;
+use crate::services::members::MemberService;
+use crate::services::mirrors::MirrorService;
 use crate::services::mirrors::consent::allows_cut;
-use crate::volume::removal::{HistoryRule, PurgeProgress};
+use crate::services::volumes::VolumeService;
+use crate::volume::removal::HistoryRule;
 
-/// The purges that a node knows, each with the volume, the note and the node's progress.
-pub(crate) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;
-
-#[derive(Debug, Serialize, Deserialize)]
-struct PurgesRequest;
-
-impl PeerRequest for PurgesRequest {
-    type Answer = PurgeList;
-    const KIND: RequestKind = RequestKind::Purges;
-    const BYTES_MAX: usize = 0;
-    const TIMEOUT: Duration = timeouts::INQUIRY;
-    const ANSWER_BYTES_MAX: usize = 4 << 20;
-}
-
-/// Asks whether the member has a volume, or is to get it.
-#[derive(Debug, Serialize, Deserialize)]
-struct StoresRequest(VolumeName);
-
-impl PeerRequest for StoresRequest {
-    type Answer = bool;
-    const KIND: RequestKind = RequestKind::StoresVolume;
-    const BYTES_MAX: usize = NAME_BYTES_MAX;
-    const TIMEOUT: Duration = timeouts::INQUIRY;
+/// Asks and answers whether old commits may go.
+pub(crate) struct CutInquiry {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) mirrors: Arc<MirrorService>,
+    pub(crate) presence: Arc<PresenceTracker>,
+    pub(crate) clocks: Arc<ClockWatch>,
+    pub(crate) reviews: Mutex<BTreeMap<VolumeName, LastReview>>,
 }
 
 /// Asks whether the member's own policy and clock allow a cut.
 #[derive(Debug, Serialize, Deserialize)]
-struct CutRequest {
+pub(crate) struct CutRequest {
     volume: VolumeName,
     policy: RetentionPolicy,
     ref_patterns: Vec<String>,
@@ -58,6 +49,20 @@ struct CutRequest {
     now_ms: u64,
 }
 
+impl CutRequest {
+    /// Judges by the answering node's own rule and clock.
+    fn is_allowed_by(&self, rule: &HistoryRule, own_ms: u64) -> bool {
+        let policy = self.policy;
+        // A clock that is ahead would drop the oldest snapshots early.
+        let keeps_snapshots = policy.day_ends_ms(self.now_ms).last()
+            <= policy.day_ends_ms(own_ms).last()
+            && policy.month_ends_ms(self.now_ms).last() <= policy.month_ends_ms(own_ms).last();
+        (rule.policy, &rule.ref_patterns) == (policy, &self.ref_patterns)
+            && self.point_ms <= policy.horizon_ms(own_ms)
+            && keeps_snapshots
+    }
+}
+
 impl PeerRequest for CutRequest {
     type Answer = bool;
     const KIND: RequestKind = RequestKind::MayCut;
@@ -65,114 +70,114 @@ impl PeerRequest for CutRequest {
     const TIMEOUT: Duration = timeouts::INQUIRY;
 }
 
-pub(super) fn serve_requests(service: &Arc<RetentionService>, table: &mut RequestTable) {
-    table.serve(service, |it, _, PurgesRequest| async move {
-        it.own_purges().await
-    });
-    table.serve(service, |it, _, StoresRequest(name)| async move {
-        CommandResult::Ok(
-            it.volumes.get(&name).is_some() || it.roles.hosts_volume(it.members.id(), &name),
-        )
-    });
-    table.serve(service, agree_to_cut);
+/// Asks for the expired commits of a volume. `None` says that the member lacks it or does not cut it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ExpiredRequest(VolumeName);
+
+impl PeerRequest for ExpiredRequest {
+    type Answer = Option<VersionVector>;
+    const KIND: RequestKind = RequestKind::ExpiredCommits;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::HISTORY_INQUIRY;
+    const ANSWER_BYTES_MAX: usize = 4 << 20;
 }
 
-async fn agree_to_cut(
-    service: Arc<RetentionService>,
-    peer: NodeId,
-    cut: CutRequest,
-) -> CommandResult<bool> {
-    let (policy, ref_patterns, own_ms) = (cut.policy, cut.ref_patterns, clock::now_ms());
-    let rule = HistoryRule {
-        policy,
-        ref_patterns,
-    };
-    Ok(
-        service.inventory.stored_history_rule(&cut.volume).as_ref() == Some(&rule)
-        && cut.point_ms <= policy.horizon_ms(own_ms)
-        // A clock that is ahead would drop the oldest snapshots early.
-        && policy.day_ends_ms(cut.now_ms).last() <= policy.day_ends_ms(own_ms).last()
-        && policy.month_ends_ms(cut.now_ms).last() <= policy.month_ends_ms(own_ms).last()
-        && allows_cut(&service.mirrors, peer, (&cut.volume, rule), cut.point_ms).await,
-    )
+/// The last review of a volume's local history.
+#[derive(Debug)]
+pub(crate) struct LastReview {
+    pub(super) rule: Option<HistoryRule>,
+    pub(super) members: usize,
+    pub(super) at: Instant,
+    pub(super) pause: Duration,
 }
 
-impl RetentionService {
-    pub(crate) async fn own_purges(self: &Arc<Self>) -> CommandResult<PurgeList> {
-        self.blocking(|this| {
-            let mut all = Vec::new();
-            for volume in this.volumes.all() {
-                let purges = super::purge::progress::overall(this, &volume)
-                    .map_err(CommandError::failed)?
-                    .into_iter();
-                all.extend(purges.map(|(note, progress)| {
-                    (volume.name().clone(), oid_to_bytes(&note), progress)
-                }));
-            }
-            Ok(all)
-        })
-        .await
-    }
-
-    /// Asks each connected member for its purges.
-    pub(crate) async fn ask_for_purges(&self) -> Vec<(NodeId, Option<PurgeList>)> {
-        self.members
-            .call_each(self.members.connected(), &PurgesRequest)
-            .await
-    }
-
-    /// Returns the connected members that have nothing of a volume.
-    pub(crate) async fn members_without(&self, volume: &VolumeName) -> Vec<NodeId> {
-        let (members, request) = (self.members.connected(), StoresRequest(volume.clone()));
-        let answers = self.members.call_each(members, &request).await;
-        let without = answers.into_iter().filter(|it| it.1 == Some(false));
-        without.map(|it| it.0).collect()
-    }
-}
-
-/// Asks whether commits up to `point_ms` may go under `rule` at `now_ms`. Fails with the reason
-/// unless all connected members agree, and are a majority.
-pub(crate) async fn ask_to_cut(
-    service: &RetentionService,
-    (volume, rule): (&VolumeName, &HistoryRule),
-    point_ms: u64,
-    now_ms: u64,
-) -> Result<(), String> {
-    let inquiry = CutRequest {
-        volume: volume.clone(),
-        policy: rule.policy,
-        ref_patterns: rule.ref_patterns.clone(),
-        point_ms,
-        now_ms,
-    };
-    let answers = service
-        .members
-        .call_each(service.members.connected(), &inquiry)
-        .await;
-    if let Some(&(peer, answer)) = answers.iter().find(|it| it.1 != Some(true)) {
-        let why = match answer {
-            Some(_) => "has another policy, or a clock that is behind",
-            None => service.explain_silence(peer),
+impl CutInquiry {
+    pub(super) async fn list_expired_commits(
+        self: Arc<Self>,
+        _: NodeId,
+        ExpiredRequest(name): ExpiredRequest,
+    ) -> CommandResult<Option<VersionVector>> {
+        let rule = self.inventory.stored_history_rule(&name);
+        let Some((volume, rule)) = self.volumes.get(&name).zip(rule) else {
+            return Ok(None);
         };
-        return Err(format!("node {} {why}", service.members.name_of(peer)));
+        let list = move |_: &_| {
+            Ok(Some(
+                volume.remover().expired_commits(&rule, clock::now_ms())?,
+            ))
+        };
+        self.blocking(list).await
     }
-    if service.inventory.stored_history_rule(volume).as_ref() != Some(rule) {
-        return Err("the policy has changed".to_owned());
+
+    pub(crate) async fn agree_to_cut(
+        self: Arc<Self>,
+        peer: NodeId,
+        cut: CutRequest,
+    ) -> CommandResult<bool> {
+        let (volume, point_ms) = (&cut.volume, cut.point_ms);
+        let rule = self.inventory.stored_history_rule(volume);
+        let Some(rule) = rule.filter(|it| cut.is_allowed_by(it, clock::now_ms())) else {
+            return Ok(false);
+        };
+        Ok(allows_cut(&self.mirrors, peer, (volume, rule), point_ms).await)
     }
-    majority::check(service, &Vec::from_iter(answers.iter().map(|it| it.0)))
+
+    /// Asks whether commits up to `point_ms` may go under `rule` at `now_ms`. Fails with the reason
+    /// unless all connected members agree, and are a majority.
+    pub(crate) async fn ask_to_cut(
+        &self,
+        (volume, rule): (&VolumeName, &HistoryRule),
+        point_ms: u64,
+        now_ms: u64,
+    ) -> Result<(), String> {
+        let inquiry = CutRequest {
+            volume: volume.clone(),
+            policy: rule.policy,
+            ref_patterns: rule.ref_patterns.clone(),
+            point_ms,
+            now_ms,
+        };
+        let answers = self
+            .members
+            .call_each(self.members.connected(), &inquiry)
+            .await;
+        if let Some(&(peer, answer)) = answers.iter().find(|it| it.1 != Some(true)) {
+            let why = match answer {
+                Some(_) => "has another policy, or a clock that is behind",
+                None => self.presence.explain_silence(peer),
+            };
+            return Err(format!("node {} {why}", self.members.name_of(peer)));
+        }
+        // The answers may have taken long, and a user may have changed the policy meanwhile.
+        if self.inventory.stored_history_rule(volume).as_ref() != Some(rule) {
+            return Err("the policy has changed".to_owned());
+        }
+        majority::check(
+            &self.members,
+            &Vec::from_iter(answers.iter().map(|it| it.0)),
+        )
+    }
+
+    /// Returns the commits at which each connected member allows a cut, if the member tells.
+    pub(crate) async fn ask_for_expired_commits(
+        &self,
+        volume: &VolumeName,
+    ) -> Vec<(NodeId, VersionVector)> {
+        let (members, request) = (self.members.connected(), ExpiredRequest(volume.clone()));
+        let answers = self.members.call_each(members, &request).await.into_iter();
+        (answers.filter_map(|(peer, answer)| Some((peer, answer??)))).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::id::BranchId;
     use crate::network::request::{assert_answer_bytes, assert_request_bytes};
 
     #[test]
     fn released_requests_keep_their_bytes() {
         let volume = || "cell".parse::<VolumeName>().unwrap();
-        assert_request_bytes(&PurgesRequest, &[b"\x12\0"]);
-        let purges = vec![(volume(), [7; 20], PurgeProgress::Pruned)];
-        assert_answer_bytes::<PurgesRequest>(purges, &[b"\x01\x04cell", &[7; 20], &[1]]);
         let policy = RetentionPolicy {
             keep_within: 2,
             keep_daily: 3,
@@ -187,7 +192,38 @@ mod tests {
         };
         assert_request_bytes(&cut, &[b"\x12\x01\x04cell\x02\x03\x04\x01\x01r\x05\x06"]);
         assert_answer_bytes::<CutRequest>(true, &[&[1]]);
-        assert_request_bytes(&StoresRequest(volume()), &[b"\x12\x02\x04cell"]);
-        assert_answer_bytes::<StoresRequest>(false, &[&[0]]);
+        assert_request_bytes(&ExpiredRequest(volume()), &[b"\x1f\x01\x04cell"]);
+        assert_answer_bytes::<ExpiredRequest>(Some([(BranchId(5), 6)].into()), &[&[1, 1, 5, 6]]);
+    }
+
+    #[test]
+    fn a_member_refuses_a_cut_by_another_policy_or_a_clock_that_is_ahead() {
+        const DAY_MS: u64 = 86_400_000;
+        let policy = RetentionPolicy {
+            keep_within: 86_400,
+            keep_daily: 7,
+            keep_monthly: 0,
+        };
+        let rule = HistoryRule {
+            policy,
+            ref_patterns: Vec::new(),
+        };
+        let own_ms = 100 * DAY_MS + DAY_MS / 2;
+        let cut = |point_ms, now_ms| CutRequest {
+            volume: "cell".parse().unwrap(),
+            policy,
+            ref_patterns: Vec::new(),
+            point_ms,
+            now_ms,
+        };
+        assert!(cut(own_ms - DAY_MS, own_ms).is_allowed_by(&rule, own_ms));
+        assert!(!cut(own_ms - DAY_MS + 1, own_ms).is_allowed_by(&rule, own_ms));
+        assert!(cut(0, own_ms - DAY_MS).is_allowed_by(&rule, own_ms));
+        assert!(!cut(0, own_ms + DAY_MS).is_allowed_by(&rule, own_ms));
+        let with_refs = HistoryRule {
+            ref_patterns: vec!["*".to_owned()],
+            ..rule
+        };
+        assert!(!cut(0, own_ms).is_allowed_by(&with_refs, own_ms));
     }
 }

@@ -1,17 +1,17 @@
 //! Counts whether enough members stand behind a removal of history. Threads: any.
 
-use super::RetentionService;
 use crate::base::id::NodeId;
+use crate::services::members::MemberService;
 
 /// The most absent members that a message names.
 const NAMED_MAX: usize = 5;
 
 /// Fails unless this node and `others` are a majority of the members that may write.
-pub(crate) fn check(service: &RetentionService, others: &[NodeId]) -> Result<(), String> {
-    let mut writers = service.members.current();
+pub(crate) fn check(members: &MemberService, others: &[NodeId]) -> Result<(), String> {
+    let mut writers = members.current();
     writers.retain(|it| !it.read_only);
     let absent =
-        (writers.iter()).filter(|it| it.node != service.members.id() && !others.contains(&it.node));
+        (writers.iter()).filter(|it| it.node != members.id() && !others.contains(&it.node));
     let absent: Vec<&str> = absent.map(|it| it.name.as_str()).collect();
     count(writers.len(), &absent)
 }

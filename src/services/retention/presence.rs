@@ -13,17 +13,20 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::RetentionService;
 use super::ledger::{HeadIds, RetentionLedger, SaveUrgency};
+use crate::base::config::NodeOptions;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, durable, jobs};
+use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::commit;
 use crate::network::peers::{MemberInfo, MemberState, PeerEvent};
 use crate::network::replicator::GOSSIPED_HEADS_MAX;
 use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
 use crate::services::replication;
 use crate::services::replication::decode_gossiped_heads;
+use crate::services::volumes::VolumeService;
 use crate::volume::Volume;
 use crate::volume::view::View;
 
@@ -36,9 +39,20 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const EVENT_DELAY: Duration = Duration::from_millis(200);
 /// Interval for saving changes that are not urgent.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a new policy waits for the gossip of members that have just connected.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_POLL: Duration = Duration::from_millis(50);
 
 /// The gossiped keys and values of each node.
 type GossipStates = BTreeMap<NodeId, BTreeMap<String, String>>;
+
+/// Keeps track of the members that cannot be asked, and of their releases.
+pub(crate) struct PresenceTracker {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) ledger: LedgerStore,
+}
 
 /// The ledger and its file.
 #[derive(Debug)]
@@ -95,20 +109,6 @@ impl LedgerStore {
     }
 }
 
-/// Observes the members until the node stops.
-pub(crate) async fn run(service: Arc<RetentionService>) {
-    loop {
-        let changed = service.state.ledger.members_changed.notified();
-        let _either_way = tokio::time::timeout(INTERVAL, changed).await;
-        tokio::time::sleep(EVENT_DELAY).await;
-        let observed = service.blocking(|service| {
-            service.observe_members();
-            Ok(())
-        });
-        jobs::try_round("cannot observe the members", observed).await;
-    }
-}
-
 /// Returns the heads in a gossip value if `view` contains all of them.
 fn contained_heads(view: &View, gossiped: &str) -> Option<HeadIds> {
     let heads = decode_gossiped_heads(gossiped);
@@ -127,11 +127,24 @@ fn contained_heads(view: &View, gossiped: &str) -> Option<HeadIds> {
     view.contains(&dots).then(|| ids.collect())
 }
 
-impl RetentionService {
+impl PresenceTracker {
+    /// Observes the members until the node stops.
+    pub(crate) async fn track(self: Arc<Self>) {
+        loop {
+            let changed = self.ledger.members_changed.notified();
+            let _either_way = tokio::time::timeout(INTERVAL, changed).await;
+            tokio::time::sleep(EVENT_DELAY).await;
+            let observed = self.blocking(|this| {
+                this.observe_members();
+                Ok(())
+            });
+            jobs::try_round("cannot observe the members", observed).await;
+        }
+    }
+
     /// Records a meeting at once, because the member may be gone by the next observation.
     pub(crate) fn observe(&self, event: &PeerEvent) {
-        super::clocks::note_event(self, event);
-        let store = &self.state.ledger;
+        let store = &self.ledger;
         match event {
             PeerEvent::Up { node, .. } | PeerEvent::Alive { node } => {
                 store.lock().note_present(*node);
@@ -145,7 +158,7 @@ impl RetentionService {
 
     /// Gossips support for retention, and the last meetings with absent members.
     pub(crate) fn gossip_meetings(&self) {
-        let mut meetings = self.state.ledger.lock().last_meetings();
+        let mut meetings = self.ledger.lock().last_meetings();
         meetings.truncate(GOSSIPED_MEETINGS_MAX);
         let words = meetings
             .iter()
@@ -164,12 +177,12 @@ impl RetentionService {
         let Some(peers) = self.members.peers() else {
             return;
         };
-        let store = &self.state.ledger;
+        let store = &self.ledger;
         let _observing = lock(&store.observing);
         // One snapshot gives the meetings and the heads, so no head counts before an older meeting.
         let (members, states) = (self.members.others(), peers.states());
         self.note_presence(&members, &states);
-        super::purge::releases::remember(self);
+        self.remember_releases();
         self.gossip_meetings();
         for volume in self.volumes.all() {
             self.note_heads(&volume, &members, &states);
@@ -177,11 +190,10 @@ impl RetentionService {
         store.save(SaveUrgency::Now);
     }
 
-    /// Observes the members a last time and saves the whole ledger and the times. Blocking.
+    /// Observes the members a last time and saves the whole ledger. Blocking.
     pub(crate) fn save_retention_ledger(&self) {
         self.observe_members();
-        self.state.ledger.save(SaveUrgency::Later);
-        super::clocks::save_times(self, true);
+        self.ledger.save(SaveUrgency::Later);
     }
 
     fn note_presence(&self, members: &[MemberInfo], states: &GossipStates) {
@@ -191,7 +203,7 @@ impl RetentionService {
         let views: Vec<_> = self.volumes.all().iter().map(|it| it.view()).collect();
         let stamps = views.iter().flat_map(|view| view.heads.iter());
         let now_ms = (stamps.map(|head| head.stamp.hlc.wall_ms())).fold(clock::now_ms(), u64::max);
-        let mut ledger = self.state.ledger.lock();
+        let mut ledger = self.ledger.lock();
         ledger.retain_members(|node| by_short_id.contains_key(&node.short()));
         for member in members {
             match member.state {
@@ -214,7 +226,7 @@ impl RetentionService {
 
     fn note_heads(&self, volume: &Volume, members: &[MemberInfo], states: &GossipStates) {
         let key = format!("{}{}", replication::GOSSIP_KEY, volume.name());
-        let (store, view) = (&self.state.ledger, volume.view());
+        let (store, view) = (&self.ledger, volume.view());
         // Most members gossip the same heads.
         let mut by_value = HashMap::new();
         for member in members {
@@ -232,7 +244,38 @@ impl RetentionService {
     pub(crate) fn supports_retention(&self, node: NodeId) -> bool {
         match self.members.peers().filter(|peers| peers.has_state(node)) {
             Some(peers) => peers.state_value(node, GOSSIP_KEY).is_some(),
-            None => self.state.ledger.lock().has_support(&node),
+            None => self.ledger.lock().has_support(&node),
+        }
+    }
+
+    /// Says why a member has not answered a request about retention.
+    pub(super) fn explain_silence(&self, peer: NodeId) -> &'static str {
+        match self.supports_retention(peer) {
+            true => "does not answer",
+            false => "runs a release without retention; upgrade that node",
+        }
+    }
+
+    /// Fails unless every member is known to run a release with retention.
+    pub(crate) async fn require_support(&self, action: &str) -> CommandResult<()> {
+        let deadline = tokio::time::Instant::now() + GOSSIP_TIMEOUT;
+        loop {
+            let mut members = self.members.others();
+            members.retain(|member| !self.supports_retention(member.node));
+            if members.is_empty() {
+                return Ok(());
+            }
+            if tokio::time::Instant::now() >= deadline {
+                let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
+                let what = format!(
+                    "cannot {action}: these members have not been seen with a release that has \
+                     retention: {}",
+                    names.join(", ")
+                );
+                return Err(CommandError::failed(what)
+                    .hint("upgrade and start them, or remove them with: cellfs forget NODE"));
+            }
+            tokio::time::sleep(GOSSIP_POLL).await;
         }
     }
 }

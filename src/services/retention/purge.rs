@@ -1,44 +1,51 @@
-//! The handler of `cellfs purge`, and the wait of a returning node for the purges that it has missed.
+//! The handler of `cellfs purge`.
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
 pub(crate) mod erase;
 pub(crate) mod progress;
-pub(crate) mod releases;
-pub(crate) mod small_objects;
+mod releases;
+mod small_objects;
+pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
-use self::progress::progress_in;
-use super::RetentionService;
+use self::erase::PurgeEraser;
+use self::progress::{LISTED_MAX, NAMED_MAX, PurgeTracker};
+use self::releases::EARLIER_VERSION;
 use super::commands::PurgeCommand;
-use super::inquiry::PurgeList;
+use super::presence::PresenceTracker;
+use super::prune::RepositoryPruner;
 use super::reports::{PurgeOtherPath, PurgeReport, PurgeVersionReport};
 use crate::base::cid::Cid;
-use crate::base::id::{Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::readiness::ReadinessReporter;
 use crate::fs::history_tip;
 use crate::model::history::HistoryError;
+use crate::network::peers::MemberState;
 use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::services::mirrors::MirrorService;
+use crate::services::objects::ObjectService;
+use crate::services::replication::ReplicationService;
+use crate::services::volumes::VolumeService;
 use crate::volume::Volume;
-use crate::volume::removal::{PurgePlan, PurgeProgress, PurgeSelection};
+use crate::volume::removal::{PurgePlan, PurgeSelection};
 
-/// The most versions, paths and refs in one report.
-const LISTED_MAX: usize = 200;
-/// The most other paths in one report, and the most unlisted versions of all its purges.
-const NAMED_MAX: usize = 2000;
-/// How long the command waits for the connected members, and a starting node for its own prune.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a starting node waits for a first connection before it serves clients.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(20);
+/// Plans, checks and records purges.
+pub(crate) struct PurgeService {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) mirrors: Arc<MirrorService>,
+    pub(crate) presence: Arc<PresenceTracker>,
+    pub(crate) eraser: Arc<PurgeEraser>,
+    pub(crate) pruner: Arc<RepositoryPruner>,
+    pub(crate) tracker: Arc<PurgeTracker>,
+}
 
 /// Identifies the content of a plan, so that a confirmation applies to what the user has seen.
 fn fingerprint(plan: &PurgePlan) -> String {
@@ -100,7 +107,7 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
     Ok(())
 }
 
-impl RetentionService {
+impl PurgeService {
     /// Removes content from the whole history on all nodes, or lists the purges.
     pub(crate) async fn purge(
         self: &Arc<Self>,
@@ -113,20 +120,17 @@ impl RetentionService {
             ..PurgeReport::default()
         };
         let Some(path) = request.path.clone() else {
-            report.purges = progress::list(self, &volume, &[]).await?;
+            report.purges = self.tracker.list_purges(&volume, &[]).await?;
             return Ok(report);
         };
         self.members.refuse_if_read_only()?;
         if request.accept {
-            let accepted = self.blocking({
-                let volume = volume.clone();
-                move |this| progress::accept(this, &volume, &path)
-            });
-            report.purges = progress::list(self, &volume, &accepted.await?).await?;
+            let accepted = (self.tracker).blocking_with(&volume, move |it, v| it.accept(v, &path));
+            report.purges = self.tracker.list_purges(&volume, &accepted.await?).await?;
             return Ok(report);
         }
-        self.require_support("purge").await?;
-        releases::check_members(self, &volume).await?;
+        self.presence.require_support("purge").await?;
+        self.check_releases(&volume).await?;
         if self.mirrors.has_mirror(volume.name()) {
             let what = format!(
                 "volume {} has a mirror, which would keep the content or bring it back",
@@ -137,20 +141,16 @@ impl RetentionService {
         }
         // An object that was just added on another node counts too.
         self.objects.catch_up_with_catalogs().await;
-        let v = volume.clone();
-        let planned = self.blocking(move |this| {
-            let selection = this.parse_selection(&v, path.clone(), &request)?;
-            let plan = v.plan_purge(&selection).map_err(CommandError::failed)?;
-            this.check_plan(&v, &path, &plan, request.before.is_some())?;
+        let planned = self.blocking_with(&volume, move |this, v| {
+            let selection = this.parse_selection(v, path.clone(), &request)?;
+            let plan = v.plan_purge(&selection)?;
+            this.check_plan(v, &path, &plan, request.before.is_some())?;
             describe_plan(&plan, &mut report)?;
+            // The plan is made anew, so the fingerprint proves that it is the one the user has seen.
             let is_confirmed = request
                 .fingerprint
                 .is_none_or(|it| it == report.fingerprint);
-            if !(request.dry_run
-                || is_confirmed
-                    && v.commit_purge(selection, plan)
-                        .map_err(CommandError::failed)?)
-            {
+            if !(request.dry_run || is_confirmed && v.commit_purge(selection, plan)?) {
                 let what = format!("{path} was changed meanwhile, so nothing was purged");
                 return Err(CommandError::failed(what)
                     .hint("stop what writes to it, and run the command again"));
@@ -159,15 +159,15 @@ impl RetentionService {
         });
         let mut report = planned.await?;
         if !report.dry_run {
-            let removals = volume.removals().map_err(CommandError::failed)?;
+            let removals = volume.removals()?;
             let mut notes = removals.purges.iter().map(|it| &it.0);
             let latest = notes
                 .find(|it| removals.extended_by(it).is_none())
                 .map(|it| it.to);
-            self.remove_objects(&volume).await.map_err(|error| {
+            self.pruner.remove_objects(&volume).await.map_err(|error| {
                 error.hint("the purge is recorded, and the node tries again; `cellfs purge` shows its progress")
             })?;
-            report.purges = progress::list(self, &volume, latest.as_slice()).await?;
+            report.purges = self.tracker.list_purges(&volume, latest.as_slice()).await?;
         }
         Ok(report)
     }
@@ -183,7 +183,7 @@ impl RetentionService {
                 .hint("name a file or a directory in the folder"));
         }
         if let Some(at) = &request.at {
-            volume.flush_all().map_err(CommandError::failed)?;
+            volume.flush_all()?;
             let past = self
                 .volumes
                 .history(volume)
@@ -237,6 +237,7 @@ impl RetentionService {
                 CommandError::failed(format!("nothing to purge: {path} has no {which}")).hint(hint),
             );
         }
+        // With a time, the plan spares all current content, so sharing does no harm.
         if let Some(other) = plan.shared_with.first().filter(|_| !has_time) {
             let more = match plan.shared_with.len() - 1 {
                 0 => String::new(),
@@ -248,7 +249,7 @@ impl RetentionService {
                 .hint("delete those files first, or spare all current content with --before 0s"));
         }
         let mut hashes = plan.hashes();
-        if let Some(sha256) = hashes.find(|it| erase::object_len(self, volume, it).is_some()) {
+        if let Some(sha256) = hashes.find(|it| self.eraser.object_len(volume, it).is_some()) {
             let id = Cid::File(sha256.0);
             let what =
                 format!("nothing was purged: content of {path} is also stored by id, as {id}");
@@ -258,67 +259,30 @@ impl RetentionService {
         Ok(())
     }
 
-    /// Deletes the chunks of purged content, unless a program has them open. Blocking.
-    pub(crate) fn erase_purged_files(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
-        erase::run(self, volume)
-    }
-
-    /// Waits until the volume has applied its purges. Returns why it cannot serve clients yet.
-    pub(crate) async fn wait_until_purged(
-        &self,
-        volume: &Volume,
-        timeout: Duration,
-    ) -> Result<(), String> {
-        let deadline = Instant::now() + timeout;
-        while !volume.remover().has_applied_purges() {
-            if Instant::now() >= deadline {
-                return Err(format!(
-                    "volume {} is removing purged content; try again",
-                    volume.name()
-                ));
-            }
-            sleep(POLL).await;
+    /// Fails if a member that is not upgraded may have commits that this node lacks.
+    pub(crate) async fn check_releases(self: &Arc<Self>, volume: &Volume) -> CommandResult<()> {
+        let stored = self
+            .blocking(|this| Ok(this.presence.load_releases()))
+            .await?;
+        let is_behind = self.replication.behind(volume.name()) > 0;
+        let mut members = self.members.others();
+        members.retain(|it| {
+            !it.read_only
+                && (is_behind || it.state != MemberState::Alive)
+                && !self.presence.is_upgraded(it, &stored)
+        });
+        if members.is_empty() {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    /// Applies the purges that the members have made while this node was off.
-    pub(crate) async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
-        let began = Instant::now();
-        while self.members.connected().is_empty()
-            && !self.members.others().is_empty()
-            && began.elapsed() < CONTACT_TIMEOUT
-        {
-            sleep(POLL).await;
-        }
-        let answers = self.ask_for_purges().await.into_iter();
-        let mut wanted: PurgeList = answers.filter_map(|it| it.1).flatten().collect();
-        wanted.retain(|it| self.volumes.get(&it.0).is_some());
-        loop {
-            // A purge that waits for a user's decision must not hold up the start.
-            let own = self.blocking(|this| progress::on_all_disks(this));
-            let own = own.await.unwrap_or_default();
-            let is_done = |it: &(VolumeName, [u8; 20], _)| {
-                progress_in(&own, &it.0, Oid::from(it.1)) == PurgeProgress::Done
-            };
-            // A volume that cannot prune, as on a full disk, has said so in a warning.
-            let has_failed = |name: &VolumeName| {
-                self.volumes
-                    .get(name)
-                    .is_some_and(|it| it.warnings().has("prune") || it.is_waiting_for_space())
-            };
-            let mut open = wanted.iter().chain(&own).filter(|it| !is_done(it));
-            let Some((name, ..)) = open.next() else {
-                return;
-            };
-            if has_failed(name) || began.elapsed() > COMPLETION_TIMEOUT || self.stop.is_cancelled()
-            {
-                return readiness.note(format!(
-                    "volume {name} has yet to remove purged content: cellfs purge --volume {name}"
-                ));
-            }
-            sleep(POLL).await;
-        }
+        let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
+        let what = format!(
+            "nothing was purged: these members were last seen with release {EARLIER_VERSION} and may \
+             have unsent work, of which that release would delete too much: {}",
+            names.join(", ")
+        );
+        Err(CommandError::failed(what).hint(
+            "start them and let them sync, upgrade them, or remove them with: cellfs forget NODE",
+        ))
     }
 }
 

@@ -5,9 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::RetentionService;
-use super::judging::deletion_judge;
 use super::ledger::SaveUrgency;
+use super::presence::PresenceTracker;
 use crate::base::clock;
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
@@ -15,13 +14,30 @@ use crate::base::stamp::Stamp;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::evidence::ContentEvidence;
 use crate::model::lifetime::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
+use crate::services::copies::keep::KeepService;
+use crate::services::copies::promises::book::PromiseBook;
+use crate::services::inventory::InventoryService;
 use crate::services::inventory::kinds::{ContentKind, SnapshotJudge, classify};
 use crate::services::inventory::policy::PolicySetting;
+use crate::services::members::MemberService;
+use crate::services::objects::ObjectService;
 use crate::services::objects::catalog::ObjectFate;
+use crate::services::volumes::VolumeService;
 use crate::storage::chunk::Sha256;
 use crate::volume::versions::{ContentHistory, DeletedFile, VersionIndex};
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
+
+/// Judges which large content this node has a reason to keep.
+pub(crate) struct ContentSurveyor {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promise_book: Arc<PromiseBook>,
+    pub(crate) presence: Arc<PresenceTracker>,
+}
 
 /// The verdict on one piece of content.
 #[derive(Debug)]
@@ -92,7 +108,7 @@ fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
     files
 }
 
-impl RetentionService {
+impl ContentSurveyor {
     /// Updates what [`Volume::has_expired`] answers. Returns whether the volume has a policy.
     pub(crate) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let survey = self.survey_if_needed(volume, &self.members.connected())?;
@@ -125,7 +141,7 @@ impl RetentionService {
     ) -> CommandResult<ContentSurvey> {
         let mut survey = self.survey(volume, self.inventory.stored_policy(volume.name()), asked)?;
         volume.set_expired(survey.view.clone(), survey.expired_heads());
-        let (store, uploads) = (&self.state.ledger, &mut survey.pending_uploads);
+        let (store, uploads) = (&self.presence.ledger, &mut survey.pending_uploads);
         (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
         // The volume forgets uploads at a restart, and only the ledger protects them afterwards.
         store.save(SaveUrgency::Now);
@@ -185,7 +201,7 @@ impl RetentionService {
             heads.entry(sha256).or_default().insert(head);
         }
         let basis = (survey.policy, decided_ms);
-        let judge = deletion_judge(self, (volume, &survey.view), basis, asked);
+        let judge = self.deletion_judge((volume, &survey.view), basis, asked);
         self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
         // A member that is dropping its copy relies on this one, even if it has expired here.
         let promises = self.promise_book.lock_promises();
@@ -206,7 +222,7 @@ impl RetentionService {
     ) -> VolumeResult<()> {
         let (refs, chunks) = (index.ref_contents(volume, judge)?, volume.chunks()?);
         let (in_use, incomplete) = (volume.contents_in_use(), incomplete_files(volume, index));
-        let earlier_uploads = self.state.ledger.lock().uploads(volume.name());
+        let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();
         let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
         // A ref can name git-lfs content of which this node has no manifest.

@@ -128,7 +128,7 @@ impl TokenService {
     ) -> CommandResult<TokenResponse> {
         let name = request.name;
         AccessGrant::check_name(&name).map_err(CommandError::usage)?;
-        let secret = format_secret(&random_bytes().map_err(CommandError::failed)?);
+        let secret = format_secret(&random_bytes()?);
         let volume = request
             .volume
             .unwrap_or_else(|| self.options.volume.clone());

@@ -7,7 +7,7 @@ use super::commands::IgnoreCommand;
 use super::reports::{IgnoreReport, IgnoreSuggestion};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::fs::history_tip;
 use crate::model::history::HistoryResult;
 use crate::model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
@@ -78,7 +78,7 @@ pub(crate) fn local_ancestor(
     volume: &Volume,
     path: &VolumePath,
 ) -> CommandResult<Option<VolumePath>> {
-    let entries = volume.local_entries().map_err(CommandError::failed)?;
+    let entries = volume.local_entries()?;
     let mut paths = entries.into_iter().filter_map(|it| it.path);
     Ok(paths.find(|local| path.starts_with(local)))
 }
@@ -122,11 +122,11 @@ impl VolumeService {
         let volume = self.require(request.volume)?;
         let mut report = IgnoreReport::default();
         if request.suggest {
-            volume.commit_now().map_err(CommandError::failed)?;
+            volume.commit_now()?;
             let now = history_tip(&volume.view());
             report.suggestions = suggest(&self.history(&volume).current_snapshot(&now))?;
         } else {
-            let entries = volume.local_entries().map_err(CommandError::failed)?;
+            let entries = volume.local_entries()?;
             report.local = entries.into_iter().filter_map(|it| it.path).collect();
         }
         let count = report.local.len() + report.suggestions.len();

@@ -201,6 +201,12 @@ impl MemoryStore {
         }
     }
 
+    /// Returns the number of staged objects.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        read_lock(&self.map).len()
+    }
+
     /// Returns the staged objects.
     #[must_use]
     pub fn into_objects(self) -> Vec<(Oid, GitObject)> {

@@ -127,7 +127,7 @@ pub(crate) fn encode<T: TrieEntry>(items: &[TrieLeafItem<T>]) -> RecordResult<Ve
         match item {
             TrieLeafItem::Kept(leaf, i) => data.extend_from_slice(leaf.bytes(*i)),
             TrieLeafItem::New(e) => {
-                data = postcard::to_extend(e, data).map_err(RecordError::Encode)?
+                data = postcard::to_extend(e, data).map_err(RecordError::Encode)?;
             }
         }
     }

@@ -323,7 +323,7 @@ mod tests {
     fn missing(services: &TestServices, n: u8, kind: ItemKind, copies: usize) -> MissingCopy {
         let item = test_item(n, n.into(), kind);
         MissingCopy {
-            volume: services.volumes.open(&services.options.volume).unwrap(),
+            volume: services.open_volume(),
             key: ContentKey::new(&[0; 32], &item.sha256),
             item,
             copies,

@@ -67,7 +67,7 @@ fn cell(owner: usize) -> CellSnapshot {
 /// outcome, and the content that is to be marked.
 async fn plan(owner: usize, items: &[(StoredItem, &[usize])]) -> (PassOutcome, Vec<Oid>) {
     let (services, mut cell) = (TestServices::new().await, cell(owner));
-    let volume = services.volumes.open(&services.options.volume).unwrap();
+    let volume = services.open_volume();
     let mut claims = ClaimMap::new();
     for (item, holders) in items {
         if holders.contains(&OWN) {

@@ -279,7 +279,7 @@ impl<F: Ord + Clone> PromiseMachine<F> {
             CopyInput::Answered(of, promised) => self.on_answer(of, promised, now, &mut out),
             CopyInput::Done { file, attempt } => self.on_done(&file, attempt, &mut out),
             CopyInput::Released(of) | CopyInput::AttemptStatus(of, false) => {
-                self.on_released(&of, &mut out)
+                self.on_released(&of, &mut out);
             }
             CopyInput::AttemptStatus(_, true) => {}
             CopyInput::Inquired(of) => {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::base::clock;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::model::lifetime::KeepReason;
 use crate::model::record::removal::KeptSnapshot;
 use crate::services::inventory::policy::PolicySetting;
@@ -17,39 +17,6 @@ use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::volume::removal::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
-
-/// Compares a new policy with the stored one.
-pub(crate) fn measure(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-    setting: PolicySetting,
-    rule: Option<&HistoryRule>,
-) -> CommandResult<PolicyLoss> {
-    let (name, connected) = (volume.name(), service.members.connected());
-    // In this order, a version that expires between the two surveys does not count.
-    let new = service.survey(volume, Some(setting), &connected)?;
-    let old = service.survey(volume, service.inventory.stored_policy(name), &connected)?;
-    let mut loss = PolicyLoss::default();
-    for (sha256, content) in &new.contents {
-        if !is_kept(content.reason)
-            && old
-                .contents
-                .get(sha256)
-                .is_some_and(|it| is_kept(it.reason))
-        {
-            let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
-            let mut heads = content.heads.iter().filter_map(read);
-            loss.versions += 1;
-            loss.bytes +=
-                (heads.find_map(|it| manifest::parse_head(&it).ok())).map_or(0, |it| it.len);
-        }
-    }
-    if let Some(rule) = rule {
-        let stored = service.inventory.stored_history_rule(name);
-        add_history(volume, stored.as_ref(), rule, &mut loss).map_err(CommandError::failed)?;
-    }
-    Ok(loss)
-}
 
 fn is_kept(reason: Option<KeepReason>) -> bool {
     use KeepReason::{AbsentMember, InUse, SuccessorMissing};
@@ -101,4 +68,41 @@ fn add_history(
         loss.ref_bytes = total(&without)?.saturating_sub(total(&plan)?);
     }
     Ok(())
+}
+
+impl RetentionService {
+    /// Compares a new policy with the stored one.
+    pub(crate) fn measure_loss(
+        &self,
+        volume: &Arc<Volume>,
+        setting: PolicySetting,
+        rule: Option<&HistoryRule>,
+    ) -> CommandResult<PolicyLoss> {
+        let (name, connected) = (volume.name(), self.members.connected());
+        // In this order, a version that expires between the two surveys does not count.
+        let new = self.surveyor.survey(volume, Some(setting), &connected)?;
+        let old = self
+            .surveyor
+            .survey(volume, self.inventory.stored_policy(name), &connected)?;
+        let mut loss = PolicyLoss::default();
+        for (sha256, content) in &new.contents {
+            if !is_kept(content.reason)
+                && old
+                    .contents
+                    .get(sha256)
+                    .is_some_and(|it| is_kept(it.reason))
+            {
+                let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
+                let mut heads = content.heads.iter().filter_map(read);
+                loss.versions += 1;
+                loss.bytes +=
+                    (heads.find_map(|it| manifest::parse_head(&it).ok())).map_or(0, |it| it.len);
+            }
+        }
+        if let Some(rule) = rule {
+            let stored = self.inventory.stored_history_rule(name);
+            add_history(volume, stored.as_ref(), rule, &mut loss)?;
+        }
+        Ok(loss)
+    }
 }

@@ -3,19 +3,20 @@
 //! Invariant: an object stays until a user deletes it. Each change of an object with purged content
 //! makes the deletion due again. Threads: any that may block.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
 
-use super::small_objects;
-use super::small_objects::ObjectSearch;
 use crate::base::id::Oid;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::refs::RefValue;
 use crate::model::record::removal::PurgeOrder;
+use crate::network::transfer::TransferService;
+use crate::services::copies::placement::PlacementService;
+use crate::services::inventory::InventoryService;
 use crate::services::inventory::kinds::ContentKind;
+use crate::services::objects::ObjectService;
 use crate::services::objects::catalog::ObjectFate;
-use crate::services::retention::RetentionService;
-use crate::services::retention::survey::SurveyedContent;
+use crate::services::retention::survey::{ContentSurveyor, SurveyedContent};
 use crate::storage::chunk::Sha256;
 use crate::storage::git::objects::{ObjectKind, id_of};
 use crate::volume::expire::ExpiryOrder;
@@ -24,14 +25,24 @@ use crate::volume::{Volume, VolumeResult};
 /// How long content that a client is adding may wait for its entry in the catalog.
 const ADDITION_MS_MAX: u64 = 60_000;
 
-/// Returns the length of the object with this content, if there is one.
-pub(crate) fn object_len(
-    service: &RetentionService,
-    volume: &Volume,
-    sha256: &Sha256,
-) -> Option<u64> {
-    let entry = service.objects.catalog.entry(volume.name(), &sha256.0)?;
-    (entry.fate != ObjectFate::Deleted).then_some(entry.len)
+/// Whether a search may read objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ObjectSearch {
+    /// Reads the objects that no search has read yet.
+    Complete,
+    /// Considers only the objects that an earlier search has read.
+    KnownObjects,
+}
+
+/// Deletes the chunks of purged content.
+pub(crate) struct PurgeEraser {
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
+    pub(crate) placement: Arc<PlacementService>,
+    pub(crate) transfers: TransferService,
+    pub(crate) surveyor: Arc<ContentSurveyor>,
+    /// The git id of each object that has been read, by the object's SHA-256.
+    pub(crate) blob_ids: Mutex<HashMap<[u8; 32], Oid>>,
 }
 
 /// Returns whether something that a purge leaves has the content.
@@ -54,128 +65,129 @@ fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
     Ok(false)
 }
 
-/// Identifies the deletion for a purge under the present state of the objects with its content.
-fn receipt(service: &RetentionService, volume: &Volume, note: Oid, order: &PurgeOrder) -> Oid {
-    let hashes = order.large.iter();
-    let entries = hashes.filter_map(|it| service.objects.catalog.entry(volume.name(), &it.0));
-    let text: String = entries
-        .filter(|entry| entry.fate == ObjectFate::Deleted)
-        .map(|entry| format!("{} {}\n", Sha256(entry.sha256), entry.time_ms))
-        .collect();
-    match text.is_empty() {
-        true => note,
-        false => id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes()),
+impl PurgeEraser {
+    /// Returns the length of the object with this content, if there is one.
+    pub(crate) fn object_len(&self, volume: &Volume, sha256: &Sha256) -> Option<u64> {
+        let entry = self.objects.catalog.entry(volume.name(), &sha256.0)?;
+        (entry.fate != ObjectFate::Deleted).then_some(entry.len)
     }
-}
 
-/// Makes the deletion due again for each purge whose content was in an object that is deleted by
-/// now. Returns whether there is such a purge.
-pub(crate) fn note_deleted_objects(
-    service: &RetentionService,
-    volume: &Volume,
-) -> VolumeResult<bool> {
-    let mut is_due = false;
-    for (note, order) in &volume.removals()?.purges {
-        is_due |= volume
-            .remover()
-            .expect_erasure(note.to, receipt(service, volume, note.to, order));
-    }
-    Ok(is_due)
-}
-
-/// Runs the deletions that are due.
-pub(crate) fn run(service: &Arc<RetentionService>, volume: &Arc<Volume>) -> CommandResult<()> {
-    note_deleted_objects(service, volume).map_err(CommandError::failed)?;
-    let due = volume
-        .remover()
-        .large_files_to_erase()
-        .map_err(CommandError::failed)?;
-    let mut due: BTreeMap<Oid, Vec<Sha256>> = due.into_iter().collect();
-    let removals = volume.removals().map_err(CommandError::failed)?;
-    if volume.remover().has_applied_purges() {
-        let objects = small_objects::find(service, volume, &removals, ObjectSearch::KnownObjects);
-        let objects = objects.map_err(CommandError::failed)?;
-        for object in objects.iter().filter(|it| it.is_deleted) {
-            due.entry(object.purge).or_default().push(object.sha256);
+    /// Identifies the deletion for a purge under the present state of the objects with its content.
+    fn receipt(&self, volume: &Volume, note: Oid, order: &PurgeOrder) -> Oid {
+        let hashes = order.large.iter();
+        let entries = hashes.filter_map(|it| self.objects.catalog.entry(volume.name(), &it.0));
+        let text: String = entries
+            .filter(|entry| entry.fate == ObjectFate::Deleted)
+            .map(|entry| format!("{} {}\n", Sha256(entry.sha256), entry.time_ms))
+            .collect();
+        match text.is_empty() {
+            true => note,
+            false => id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes()),
         }
     }
-    for (note, files) in due {
-        if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
-            erase_for(service, volume, (note, order), files)?;
-        }
-    }
-    Ok(())
-}
 
-fn erase_for(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-    (note, purge): (&RefValue, &PurgeOrder),
-    mut files: Vec<Sha256>,
-) -> CommandResult<()> {
-    let receipt = receipt(service, volume, note.to, purge);
-    let uploads = volume.recent_uploads();
-    let began_ms = crate::base::clock::now_ms();
-    // `cellfs add` stores the content before the catalog protects it.
-    let is_being_added = |sha256: &Sha256| {
-        let entry = service.objects.catalog.entry(volume.name(), &sha256.0);
-        let known_ms = entry
-            .map_or(0, |it| it.time_ms)
-            .max(volume.commit_times().time_of(note.stamp).ms);
-        let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
-        uploads.get(sha256).is_some_and(is_open)
-    };
-    if files.iter().any(is_being_added) {
-        return Ok(());
+    /// Makes the deletion due again for each purge whose content was in an object that is deleted by
+    /// now. Returns whether there is such a purge.
+    pub(crate) fn note_deleted_objects(&self, volume: &Volume) -> VolumeResult<bool> {
+        let mut is_due = false;
+        for (note, order) in &volume.removals()?.purges {
+            is_due |= volume
+                .remover()
+                .expect_erasure(note.to, self.receipt(volume, note.to, order));
+        }
+        Ok(is_due)
     }
-    let survey = service.survey(volume, service.inventory.stored_policy(volume.name()), &[])?;
-    let erase = move || -> VolumeResult<()> {
-        if let Some(scope) = &purge.scope {
-            files.extend(
-                service.inventory.with_version_index(volume, |it| {
+
+    /// Runs the deletions that are due.
+    pub(crate) fn erase_purged_files(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
+        self.note_deleted_objects(volume)?;
+        let due = volume.remover().large_files_to_erase()?;
+        let mut due: BTreeMap<Oid, Vec<Sha256>> = due.into_iter().collect();
+        let removals = volume.removals()?;
+        if volume.remover().has_applied_purges() {
+            let objects = self.find_small_objects(volume, &removals, ObjectSearch::KnownObjects);
+            let objects = objects?;
+            for object in objects.iter().filter(|it| it.is_deleted) {
+                due.entry(object.purge).or_default().push(object.sha256);
+            }
+        }
+        for (note, files) in due {
+            if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
+                self.erase_for(volume, (note, order), files)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn erase_for(
+        &self,
+        volume: &Arc<Volume>,
+        (note, purge): (&RefValue, &PurgeOrder),
+        mut files: Vec<Sha256>,
+    ) -> CommandResult<()> {
+        let receipt = self.receipt(volume, note.to, purge);
+        let uploads = volume.recent_uploads();
+        let began_ms = crate::base::clock::now_ms();
+        // `cellfs add` stores the content before the catalog protects it.
+        let is_being_added = |sha256: &Sha256| {
+            let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
+            let known_ms = entry
+                .map_or(0, |it| it.time_ms)
+                .max(volume.commit_times().time_of(note.stamp).ms);
+            let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
+            uploads.get(sha256).is_some_and(is_open)
+        };
+        if files.iter().any(is_being_added) {
+            return Ok(());
+        }
+        let survey =
+            self.surveyor
+                .survey(volume, self.inventory.stored_policy(volume.name()), &[])?;
+        let erase = move || -> VolumeResult<()> {
+            if let Some(scope) = &purge.scope {
+                files.extend(self.inventory.with_version_index(volume, |it| {
                     volume.remover().cut_off_versions(it, scope)
-                })?,
-            );
-        }
-        let mut doomed = BTreeSet::new();
-        for content in files.iter().filter_map(|it| survey.contents.get(it)) {
-            if !is_needed(volume, content)? {
-                doomed.extend(content.heads.iter().copied());
+                })?);
             }
-        }
-        if !doomed.is_empty() {
-            let order = ExpiryOrder {
-                heads: doomed.into_iter().collect(),
-                all_heads: Arc::new(
-                    survey
-                        .contents
-                        .into_values()
-                        .flat_map(|it| it.heads)
-                        .collect(),
-                ),
-                view: survey.view,
-                decided_ms: began_ms,
-            };
-            service
-                .transfers
-                .discard(volume.name(), order.heads.clone());
-            let deleted = volume.delete_expired(&order, &service.placement.known_files(volume)?)?;
-            // Some content is in use. Without the mark below, the deletion stays due.
-            if deleted.len() < order.heads.len() {
-                return Ok(());
+            let mut doomed = BTreeSet::new();
+            for content in files.iter().filter_map(|it| survey.contents.get(it)) {
+                if !is_needed(volume, content)? {
+                    doomed.extend(content.heads.iter().copied());
+                }
             }
-            // Deleted chunks stay readable in their packs until the packs are rewritten.
-            volume.chunks()?.compact(0)?;
-        }
-        // An interrupted download may hold a part of a purged chunk.
-        if volume.has_chunks() {
-            volume.chunks()?.partial.clear()?;
-        }
-        // The marks come last, so that a crash repeats the deletion.
-        if receipt != note.to {
-            volume.remover().mark_erased(receipt)?;
-        }
-        volume.remover().mark_erased(note.to)
-    };
-    erase().map_err(CommandError::failed)
+            if !doomed.is_empty() {
+                let order = ExpiryOrder {
+                    heads: doomed.into_iter().collect(),
+                    all_heads: Arc::new(
+                        survey
+                            .contents
+                            .into_values()
+                            .flat_map(|it| it.heads)
+                            .collect(),
+                    ),
+                    view: survey.view,
+                    decided_ms: began_ms,
+                };
+                self.transfers.discard(volume.name(), order.heads.clone());
+                let deleted =
+                    volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
+                // Some content is in use. Without the mark below, the deletion stays due.
+                if deleted.len() < order.heads.len() {
+                    return Ok(());
+                }
+                // Deleted chunks stay readable in their packs until the packs are rewritten.
+                volume.chunks()?.compact(0)?;
+            }
+            // An interrupted download may hold a part of a purged chunk.
+            if volume.has_chunks() {
+                volume.chunks()?.partial.clear()?;
+            }
+            // The marks come last, so that a crash repeats the deletion.
+            if receipt != note.to {
+                volume.remover().mark_erased(receipt)?;
+            }
+            volume.remover().mark_erased(note.to)
+        };
+        erase().map_err(CommandError::failed)
+    }
 }

@@ -8,20 +8,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
-use super::small_objects::{ObjectSearch, PurgedObject};
-use super::{COMPLETION_TIMEOUT, LISTED_MAX, NAMED_MAX, erase, small_objects};
+use super::erase::{ObjectSearch, PurgeEraser};
+use super::small_objects::PurgedObject;
+use super::wire::{PurgeList, PurgesRequest, StoresRequest};
 use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::control::readiness::ReadinessReporter;
 use crate::model::record::removal::HistoryRemovals;
 use crate::model::record::removal::findings::{UnlistedFate, UnlistedVersion};
 use crate::network::replicator::exchange::oid_to_bytes;
 use crate::services::blocking::Blocking;
-use crate::services::retention::RetentionService;
-use crate::services::retention::inquiry::PurgeList;
+use crate::services::members::MemberService;
+use crate::services::retention::prune::RepositoryPruner;
 use crate::services::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
+use crate::services::volumes::VolumeService;
 use crate::storage::chunk::Sha256;
 use crate::volume::removal::PurgeProgress;
 use crate::volume::{Volume, VolumeResult};
@@ -29,6 +33,24 @@ use crate::volume::{Volume, VolumeResult};
 /// How long the command waits for members on which only open or large files remain.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBER_POLL: Duration = Duration::from_millis(200);
+/// How long a starting node waits for a first connection before it serves clients.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most versions, paths and refs in one report.
+pub(crate) const LISTED_MAX: usize = 200;
+/// The most other paths in one report, and the most unlisted versions of all its purges.
+pub(crate) const NAMED_MAX: usize = 2000;
+/// How long the command waits for the connected members, and a starting node for its own prune.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Tells how far this node and the other members are with each purge.
+pub(crate) struct PurgeTracker {
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) eraser: Arc<PurgeEraser>,
+    pub(crate) pruner: Arc<RepositoryPruner>,
+}
 
 /// A version or an object that a purge did not list.
 struct UnlistedContent {
@@ -61,59 +83,6 @@ impl UnlistedContent {
     }
 }
 
-/// Lists what a purge did not list, held content first.
-fn find_unlisted(
-    service: &RetentionService,
-    volume: &Volume,
-    (removals, small_objects): (&HistoryRemovals, &[PurgedObject]),
-    purge: Oid,
-) -> Vec<UnlistedContent> {
-    let versions = removals
-        .kept_versions()
-        .chain(removals.unlisted(UnlistedFate::Removed));
-    let versions = versions.filter(|it| it.2.purge == purge);
-    let mut all: Vec<_> = versions
-        .map(|(_, name, version)| UnlistedContent {
-            version: version.clone(),
-            object: None,
-            node: Some(name.to_owned()),
-        })
-        .collect();
-    let (notes, mut hashes) = (removals.with_extensions(purge), HashSet::new());
-    let orders = removals.purges.iter().filter(|it| notes.contains(&it.0.to));
-    // The oldest note comes first, so that an extension does not change the blob of an object.
-    let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
-        let bytes = erase::object_len(service, volume, &Sha256(*sha256))?;
-        Some((*sha256, Oid::from(*blob), bytes))
-    });
-    let small = (small_objects.iter()).filter(|it| it.purge == purge && !it.is_deleted);
-    for (sha256, blob, bytes) in hashed.chain(small.map(|it| (it.sha256.0, it.blob, it.len))) {
-        if hashes.insert(sha256) {
-            let version = UnlistedVersion {
-                purge,
-                path: Vec::new(),
-                blob,
-                bytes,
-                fate: UnlistedFate::Kept,
-            };
-            all.push(UnlistedContent {
-                version,
-                object: Some(Cid::File(sha256)),
-                node: None,
-            });
-        }
-    }
-    let accepted = removals.accepted_versions(purge);
-    for it in &mut all {
-        if it.is_held() && accepted.contains(&(it.version.path.as_slice(), it.version.blob)) {
-            it.version.fate = UnlistedFate::Accepted;
-        }
-    }
-    all.sort_by(|a, b| (!a.is_held(), &a.version).cmp(&(!b.is_held(), &b.version)));
-    all.dedup_by(|a, b| a.version == b.version);
-    all
-}
-
 pub(crate) fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> PurgeProgress {
     let found = list
         .iter()
@@ -121,207 +90,380 @@ pub(crate) fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> P
     found.map_or(PurgeProgress::Pending, |it| it.2)
 }
 
-/// Returns how far this node is with deleting the content of each note. Blocking.
-fn on_disk(service: &RetentionService, volume: &Volume) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-    if erase::note_deleted_objects(service, volume)? {
-        service.note_removals();
+/// Returns the word for a member's state. `is_behind` says that the member lacks a note.
+fn name_state(least: PurgeProgress, is_behind: bool, is_held: bool) -> &'static str {
+    match least {
+        _ if is_behind => "working",
+        PurgeProgress::Pending => "working",
+        _ if is_held => "held",
+        PurgeProgress::Pruned => "in-use",
+        PurgeProgress::Done => "done",
     }
-    volume.remover().purge_progress()
 }
 
-/// Like [`on_disk`], for all volumes.
-pub(crate) fn on_all_disks(service: &RetentionService) -> CommandResult<PurgeList> {
-    let mut all = Vec::new();
-    for volume in service.volumes.all() {
-        for (note, progress) in on_disk(service, &volume).map_err(CommandError::failed)? {
-            all.push((volume.name().clone(), oid_to_bytes(&note), progress));
+impl PurgeTracker {
+    /// Lists what a purge did not list, held content first.
+    fn find_unlisted(
+        &self,
+        volume: &Volume,
+        (removals, small_objects): (&HistoryRemovals, &[PurgedObject]),
+        purge: Oid,
+    ) -> Vec<UnlistedContent> {
+        let versions = removals
+            .kept_versions()
+            .chain(removals.unlisted(UnlistedFate::Removed));
+        let versions = versions.filter(|it| it.2.purge == purge);
+        let mut all: Vec<_> = versions
+            .map(|(_, name, version)| UnlistedContent {
+                version: version.clone(),
+                object: None,
+                node: Some(name.to_owned()),
+            })
+            .collect();
+        let (notes, mut hashes) = (removals.with_extensions(purge), HashSet::new());
+        let orders = removals.purges.iter().filter(|it| notes.contains(&it.0.to));
+        // The oldest note comes first, so that an extension does not change the blob of an object.
+        let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
+            let bytes = self.eraser.object_len(volume, &Sha256(*sha256))?;
+            Some((*sha256, Oid::from(*blob), bytes))
+        });
+        let small = (small_objects.iter()).filter(|it| it.purge == purge && !it.is_deleted);
+        for (sha256, blob, bytes) in hashed.chain(small.map(|it| (it.sha256.0, it.blob, it.len))) {
+            if hashes.insert(sha256) {
+                let version = UnlistedVersion {
+                    purge,
+                    path: Vec::new(),
+                    blob,
+                    bytes,
+                    fate: UnlistedFate::Kept,
+                };
+                all.push(UnlistedContent {
+                    version,
+                    object: Some(Cid::File(sha256)),
+                    node: None,
+                });
+            }
         }
+        let accepted = removals.accepted_versions(purge);
+        for it in &mut all {
+            if it.is_held() && accepted.contains(&(it.version.path.as_slice(), it.version.blob)) {
+                it.version.fate = UnlistedFate::Accepted;
+            }
+        }
+        all.sort_by(|a, b| (!a.is_held(), &a.version).cmp(&(!b.is_held(), &b.version)));
+        all.dedup_by(|a, b| a.version == b.version);
+        all
     }
-    Ok(all)
-}
 
-/// Returns the progress that this node tells others. Each purge includes its extensions and what
-/// holds it, because the member that asks may not know of those yet. Blocking.
-pub(in crate::services::retention) fn overall(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
-    let (notes, removals) = (on_disk(service, volume)?, volume.removals()?);
-    let objects = small_objects::find(service, volume, &removals, ObjectSearch::Complete)?;
-    if objects.iter().any(|it| it.is_deleted) {
-        service.note_removals();
+    /// Returns how far this node is with deleting the content of each note. Blocking.
+    fn progress_on_disk(&self, volume: &Volume) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
+        if self.eraser.note_deleted_objects(volume)? {
+            self.pruner.note_removals();
+        }
+        volume.remover().purge_progress()
     }
-    let of_part = |part: Oid| {
-        let found = notes.iter().find(|it| it.0 == part);
-        found.map_or(PurgeProgress::Pending, |it| it.1)
-    };
-    let combine = |&(note, own): &(Oid, PurgeProgress)| {
-        let mut purges = removals.purges.iter();
-        if purges.any(|it| it.0.to == note && removals.extended_by(&it.0).is_some()) {
-            return (note, own);
-        }
-        let mut least = removals
-            .parts_of(note)
-            .into_iter()
-            .map(of_part)
-            .fold(own, Ord::min);
-        if find_unlisted(service, volume, (&removals, &objects), note)
-            .iter()
-            .any(UnlistedContent::is_held)
-            || objects.iter().any(|it| it.purge == note && it.is_deleted)
-        {
-            least = least.min(PurgeProgress::Pruned);
-        }
-        (note, least)
-    };
-    Ok(notes.iter().map(combine).collect())
-}
 
-/// Accepts what holds the purges at or below `path`. Returns those purges. Blocking.
-pub(crate) fn accept(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-    path: &VolumePath,
-) -> CommandResult<Vec<Oid>> {
-    let removals = volume.removals().map_err(CommandError::failed)?;
-    let objects = small_objects::find(service, volume, &removals, ObjectSearch::Complete);
-    let objects = objects.map_err(CommandError::failed)?;
-    let mut versions = BTreeSet::new();
-    for (note, order) in &removals.purges {
-        let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
-        if is_named && removals.extended_by(note).is_none() {
-            let unlisted =
-                find_unlisted(service, volume, (&removals, &objects), note.to).into_iter();
-            versions.extend(
-                unlisted
-                    .filter(UnlistedContent::is_held)
-                    .map(|it| UnlistedVersion {
+    /// Like [`Self::progress_on_disk`], for all volumes.
+    pub(crate) fn progress_on_all_disks(&self) -> CommandResult<PurgeList> {
+        let mut all = Vec::new();
+        for volume in self.volumes.all() {
+            for (note, progress) in self.progress_on_disk(&volume)? {
+                all.push((volume.name().clone(), oid_to_bytes(&note), progress));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the progress that this node tells others. Each purge includes its extensions and what
+    /// holds it, because the member that asks may not know of those yet. Blocking.
+    pub(in crate::services::retention) fn overall_progress(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
+        let (notes, removals) = (self.progress_on_disk(volume)?, volume.removals()?);
+        let objects = self
+            .eraser
+            .find_small_objects(volume, &removals, ObjectSearch::Complete)?;
+        if objects.iter().any(|it| it.is_deleted) {
+            self.pruner.note_removals();
+        }
+        let of_part = |part: Oid| {
+            let found = notes.iter().find(|it| it.0 == part);
+            found.map_or(PurgeProgress::Pending, |it| it.1)
+        };
+        let combine = |&(note, own): &(Oid, PurgeProgress)| {
+            let mut purges = removals.purges.iter();
+            if purges.any(|it| it.0.to == note && removals.extended_by(&it.0).is_some()) {
+                return (note, own);
+            }
+            let mut least = removals
+                .parts_of(note)
+                .into_iter()
+                .map(of_part)
+                .fold(own, Ord::min);
+            if self
+                .find_unlisted(volume, (&removals, &objects), note)
+                .iter()
+                .any(UnlistedContent::is_held)
+                || objects.iter().any(|it| it.purge == note && it.is_deleted)
+            {
+                least = least.min(PurgeProgress::Pruned);
+            }
+            (note, least)
+        };
+        Ok(notes.iter().map(combine).collect())
+    }
+
+    /// Accepts what holds the purges at or below `path`. Returns those purges. Blocking.
+    pub(crate) fn accept(
+        &self,
+        volume: &Arc<Volume>,
+        path: &VolumePath,
+    ) -> CommandResult<Vec<Oid>> {
+        let removals = volume.removals()?;
+        let objects = self
+            .eraser
+            .find_small_objects(volume, &removals, ObjectSearch::Complete);
+        let objects = objects?;
+        let mut versions = BTreeSet::new();
+        for (note, order) in &removals.purges {
+            let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
+            if is_named && removals.extended_by(note).is_none() {
+                let unlisted = self
+                    .find_unlisted(volume, (&removals, &objects), note.to)
+                    .into_iter();
+                versions.extend(unlisted.filter(UnlistedContent::is_held).map(|it| {
+                    UnlistedVersion {
                         fate: UnlistedFate::Accepted,
                         ..it.version
-                    }),
-            );
-        }
-    }
-    if versions.is_empty() {
-        let what = format!("nothing to accept: no version or object holds a purge of {path}");
-        let hint = format!("list the purges: cellfs purge --volume {}", volume.name());
-        return Err(CommandError::failed(what).hint(hint));
-    }
-    let purges: BTreeSet<Oid> = versions.iter().map(|it| it.purge).collect();
-    volume
-        .commit_acceptance(versions)
-        .map_err(CommandError::failed)?;
-    Ok(purges.into_iter().collect())
-}
-
-/// Asks the connected members that have the volume, until they have finished `awaited` or stall.
-async fn ask_members(
-    service: &RetentionService,
-    volume: &VolumeName,
-    unaffected: &[NodeId],
-    awaited: &[Oid],
-) -> Vec<(NodeId, Option<PurgeList>)> {
-    let mut last_change = (PurgeProgress::Pending, Instant::now());
-    loop {
-        let mut answers = service.ask_for_purges().await;
-        answers.retain(|it| !unaffected.contains(&it.0));
-        let lists = answers.iter().filter_map(|it| it.1.as_ref());
-        let least = lists
-            .flat_map(|list| {
-                awaited
-                    .iter()
-                    .map(move |note| progress_in(list, volume, *note))
-            })
-            .fold(PurgeProgress::Done, Ord::min);
-        if least > last_change.0 {
-            last_change = (least, Instant::now());
-        }
-        let timeout = match least {
-            PurgeProgress::Pending => COMPLETION_TIMEOUT,
-            PurgeProgress::Pruned => LEFTOVER_TIMEOUT,
-            PurgeProgress::Done => Duration::ZERO,
-        };
-        if last_change.1.elapsed() >= timeout {
-            return answers;
-        }
-        sleep(MEMBER_POLL).await;
-    }
-}
-
-/// Lists the purges that users have made, with each member's state. Unless `awaited` is empty,
-/// lists only those purges, and gives the connected members time to finish.
-pub(crate) async fn list(
-    node: &Arc<RetentionService>,
-    volume: &Arc<Volume>,
-    awaited: &[Oid],
-) -> CommandResult<Vec<ListedPurge>> {
-    let unaffected = node.members_without(volume.name()).await;
-    let mut answers = ask_members(node, volume.name(), &unaffected, awaited).await;
-    answers.push((node.members.id(), Some(node.own_purges().await?)));
-    let (volume, awaited) = (volume.clone(), awaited.to_vec());
-    let describe = move |node: &Arc<RetentionService>| {
-        let (name, removals) = (
-            volume.name(),
-            volume.removals().map_err(CommandError::failed)?,
-        );
-        let objects = small_objects::find(node, &volume, &removals, ObjectSearch::Complete);
-        let objects = objects.map_err(CommandError::failed)?;
-        // A note that has yet to arrive may extend any purge.
-        let known: HashSet<_> = removals
-            .purges
-            .iter()
-            .map(|it| oid_to_bytes(&it.0.to))
-            .collect();
-        let mut told = answers.iter().filter_map(|it| it.1.as_ref()).flatten();
-        let is_behind = told.any(|it| it.0 == *name && !known.contains(&it.1));
-        let mut members = node.members.current();
-        members.retain(|it| !unaffected.contains(&it.node));
-        let (mut purges, mut room) = (Vec::new(), NAMED_MAX);
-        for (note, order) in &removals.purges {
-            let is_wanted = awaited.is_empty() || awaited.contains(&note.to);
-            if !is_wanted || removals.extended_by(note).is_some() {
-                continue;
+                    }
+                }));
             }
-            let unlisted = find_unlisted(node, &volume, (&removals, &objects), note.to);
-            let is_held = unlisted.iter().any(UnlistedContent::is_held);
-            if purges.len() >= LISTED_MAX && !is_held {
-                continue;
-            }
-            let parts = removals.parts_of(note.to);
-            let state_of = |member: NodeId| {
-                let list = answers.iter().find(|it| it.0 == member)?.1.as_ref()?;
-                let least = parts
-                    .iter()
-                    .map(|part| progress_in(list, name, *part))
-                    .min()?;
-                Some(match least {
-                    _ if is_behind && member == node.members.id() => "working",
-                    PurgeProgress::Pending => "working",
-                    _ if is_held => "held",
-                    PurgeProgress::Pruned => "in-use",
-                    PurgeProgress::Done => "done",
+        }
+        if versions.is_empty() {
+            let what = format!("nothing to accept: no version or object holds a purge of {path}");
+            let hint = format!("list the purges: cellfs purge --volume {}", volume.name());
+            return Err(CommandError::failed(what).hint(hint));
+        }
+        let purges: BTreeSet<Oid> = versions.iter().map(|it| it.purge).collect();
+        volume.commit_acceptance(versions)?;
+        Ok(purges.into_iter().collect())
+    }
+
+    /// Asks the connected members that have the volume, until they have finished `awaited` or stall.
+    async fn ask_members(
+        &self,
+        volume: &VolumeName,
+        unaffected: &[NodeId],
+        awaited: &[Oid],
+    ) -> Vec<(NodeId, Option<PurgeList>)> {
+        let mut last_change = (PurgeProgress::Pending, Instant::now());
+        loop {
+            let mut answers = self.ask_for_purges().await;
+            answers.retain(|it| !unaffected.contains(&it.0));
+            let lists = answers.iter().filter_map(|it| it.1.as_ref());
+            let least = lists
+                .flat_map(|list| {
+                    awaited
+                        .iter()
+                        .map(move |note| progress_in(list, volume, *note))
                 })
+                .fold(PurgeProgress::Done, Ord::min);
+            // The timeouts limit a standstill, so each step of the slowest member renews them.
+            if least > last_change.0 {
+                last_change = (least, Instant::now());
+            }
+            let timeout = match least {
+                PurgeProgress::Pending => COMPLETION_TIMEOUT,
+                PurgeProgress::Pruned => LEFTOVER_TIMEOUT,
+                PurgeProgress::Done => Duration::ZERO,
             };
-            let nodes = members.iter().map(|member| PurgeNodeState {
-                node: member.node.to_string(),
-                name: member.name.clone(),
-                state: state_of(member.node).unwrap_or("away").to_owned(),
-            });
-            let (total, shown) = (unlisted.len(), room.max(1));
-            room = room.saturating_sub(total);
-            purges.push(ListedPurge {
-                path: VolumePath::new(&order.label).unwrap_or_default(),
-                time: volume.repo().commit_times().time_of(note.stamp).ms / 1000,
-                nodes: nodes.collect(),
-                unlisted: unlisted
-                    .into_iter()
-                    .take(shown)
-                    .map(UnlistedContent::describe)
-                    .collect(),
-                unlisted_total: total as u64,
-            });
+            if last_change.1.elapsed() >= timeout {
+                return answers;
+            }
+            sleep(MEMBER_POLL).await;
         }
-        Ok(purges)
-    };
-    node.blocking(describe).await
+    }
+
+    /// Lists the purges that users have made, with each member's state. Unless `awaited` is empty,
+    /// lists only those purges, and gives the connected members time to finish.
+    pub(crate) async fn list_purges(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        awaited: &[Oid],
+    ) -> CommandResult<Vec<ListedPurge>> {
+        let unaffected = self.members_without(volume.name()).await;
+        let mut answers = self.ask_members(volume.name(), &unaffected, awaited).await;
+        answers.push((self.members.id(), Some(self.own_purges().await?)));
+        let (volume, awaited) = (volume.clone(), awaited.to_vec());
+        let describe = move |this: &Arc<Self>| {
+            let (name, removals) = (volume.name(), volume.removals()?);
+            let objects =
+                this.eraser
+                    .find_small_objects(&volume, &removals, ObjectSearch::Complete);
+            let objects = objects?;
+            // A note that has yet to arrive may extend any purge.
+            let known: HashSet<_> = removals
+                .purges
+                .iter()
+                .map(|it| oid_to_bytes(&it.0.to))
+                .collect();
+            let mut told = answers.iter().filter_map(|it| it.1.as_ref()).flatten();
+            let is_behind = told.any(|it| it.0 == *name && !known.contains(&it.1));
+            let mut members = this.members.current();
+            members.retain(|it| !unaffected.contains(&it.node));
+            let (mut purges, mut room) = (Vec::new(), NAMED_MAX);
+            for (note, order) in &removals.purges {
+                let is_wanted = awaited.is_empty() || awaited.contains(&note.to);
+                if !is_wanted || removals.extended_by(note).is_some() {
+                    continue;
+                }
+                let unlisted = this.find_unlisted(&volume, (&removals, &objects), note.to);
+                let is_held = unlisted.iter().any(UnlistedContent::is_held);
+                // A held purge needs the user, so no limit hides it.
+                if purges.len() >= LISTED_MAX && !is_held {
+                    continue;
+                }
+                let parts = removals.parts_of(note.to);
+                let state_of = |member: NodeId| {
+                    let list = answers.iter().find(|it| it.0 == member)?.1.as_ref()?;
+                    let least = parts
+                        .iter()
+                        .map(|part| progress_in(list, name, *part))
+                        .min()?;
+                    let is_behind = is_behind && member == this.members.id();
+                    Some(name_state(least, is_behind, is_held))
+                };
+                let nodes = members.iter().map(|member| PurgeNodeState {
+                    node: member.node.to_string(),
+                    name: member.name.clone(),
+                    state: state_of(member.node).unwrap_or("away").to_owned(),
+                });
+                let (total, shown) = (unlisted.len(), room.max(1));
+                room = room.saturating_sub(total);
+                purges.push(ListedPurge {
+                    path: VolumePath::new(&order.label).unwrap_or_default(),
+                    time: volume.repo().commit_times().time_of(note.stamp).ms / 1000,
+                    nodes: nodes.collect(),
+                    unlisted: unlisted
+                        .into_iter()
+                        .take(shown)
+                        .map(UnlistedContent::describe)
+                        .collect(),
+                    unlisted_total: total as u64,
+                });
+            }
+            Ok(purges)
+        };
+        self.blocking(describe).await
+    }
+
+    pub(crate) async fn own_purges(self: &Arc<Self>) -> CommandResult<PurgeList> {
+        self.blocking(|this| {
+            let mut all = Vec::new();
+            for volume in this.volumes.all() {
+                let purges = this.overall_progress(&volume)?.into_iter();
+                all.extend(purges.map(|(note, progress)| {
+                    (volume.name().clone(), oid_to_bytes(&note), progress)
+                }));
+            }
+            Ok(all)
+        })
+        .await
+    }
+
+    /// Asks each connected member for its purges.
+    pub(crate) async fn ask_for_purges(&self) -> Vec<(NodeId, Option<PurgeList>)> {
+        self.members
+            .call_each(self.members.connected(), &PurgesRequest)
+            .await
+    }
+
+    /// Returns the connected members that have nothing of a volume.
+    pub(crate) async fn members_without(&self, volume: &VolumeName) -> Vec<NodeId> {
+        let (members, request) = (self.members.connected(), StoresRequest(volume.clone()));
+        let answers = self.members.call_each(members, &request).await;
+        let without = answers.into_iter().filter(|it| it.1 == Some(false));
+        without.map(|it| it.0).collect()
+    }
+
+    /// Applies the purges that the members have made while this node was off.
+    pub(crate) async fn catch_up_on_purges(self: &Arc<Self>, readiness: &ReadinessReporter) {
+        let began = Instant::now();
+        while self.members.connected().is_empty()
+            && !self.members.others().is_empty()
+            && began.elapsed() < CONTACT_TIMEOUT
+        {
+            sleep(POLL).await;
+        }
+        let answers = self.ask_for_purges().await.into_iter();
+        let mut wanted: PurgeList = answers.filter_map(|it| it.1).flatten().collect();
+        wanted.retain(|it| self.volumes.get(&it.0).is_some());
+        loop {
+            // A purge that waits for a user's decision must not hold up the start.
+            let own = self.blocking(|this| this.progress_on_all_disks());
+            let own = own.await.unwrap_or_default();
+            let is_done = |it: &(VolumeName, [u8; 20], _)| {
+                progress_in(&own, &it.0, Oid::from(it.1)) == PurgeProgress::Done
+            };
+            // A volume that cannot prune, as on a full disk, has said so in a warning.
+            let has_failed = |name: &VolumeName| {
+                self.volumes
+                    .get(name)
+                    .is_some_and(|it| it.warnings().has("prune") || it.is_waiting_for_space())
+            };
+            let mut open = wanted.iter().chain(&own).filter(|it| !is_done(it));
+            let Some((name, ..)) = open.next() else {
+                return;
+            };
+            if has_failed(name) || began.elapsed() > COMPLETION_TIMEOUT || self.stop.is_cancelled()
+            {
+                return readiness.note(format!(
+                    "volume {name} has yet to remove purged content: cellfs purge --volume {name}"
+                ));
+            }
+            sleep(POLL).await;
+        }
+    }
+}
+
+/// Waits until the volume has applied its purges. Returns why it cannot serve clients yet.
+pub(crate) async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
+    while !volume.remover().has_applied_purges() {
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "volume {} is removing purged content; try again",
+                volume.name()
+            ));
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_purge_is_done_only_if_nothing_is_pending_missing_or_held() {
+        use PurgeProgress::{Done, Pending, Pruned};
+        let states = |is_behind, is_held| {
+            [Pending, Pruned, Done].map(|it| name_state(it, is_behind, is_held))
+        };
+        assert_eq!(states(false, false), ["working", "in-use", "done"]);
+        assert_eq!(states(false, true), ["working", "held", "held"]);
+        assert_eq!(states(true, false), ["working"; 3]);
+    }
+
+    #[test]
+    fn a_member_that_does_not_list_a_purge_has_not_begun_it() {
+        let [volume, other]: [VolumeName; 2] = ["cell", "other"].map(|it| it.parse().unwrap());
+        let list = vec![(volume.clone(), [1; 20], PurgeProgress::Done)];
+        let progress = |volume, byte| progress_in(&list, volume, Oid::from([byte; 20]));
+        assert_eq!(progress(&volume, 1), PurgeProgress::Done);
+        assert_eq!(progress(&volume, 2), PurgeProgress::Pending);
+        assert_eq!(progress(&other, 1), PurgeProgress::Pending);
+    }
 }

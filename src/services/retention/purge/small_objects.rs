@@ -4,8 +4,9 @@
 //! each object that it stores, once, when somebody asks about such a purge. Threads: any that may block.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use super::erase::{ObjectSearch, PurgeEraser};
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
 use crate::base::sync::lock;
@@ -13,13 +14,8 @@ use crate::model::record::refs::RefValue;
 use crate::model::record::removal::{HistoryRemovals, PurgeOrder};
 use crate::network::feed::FeedCursor;
 use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
-use crate::services::retention::RetentionService;
 use crate::storage::chunk::Sha256;
 use crate::volume::{Volume, VolumeResult};
-
-/// The git id of each object that has been read, by the object's SHA-256.
-#[derive(Debug, Default)]
-pub(crate) struct ObjectBlobIds(Mutex<HashMap<[u8; 32], Oid>>);
 
 /// An object with purged content on this node's disk.
 #[derive(Debug)]
@@ -31,15 +27,6 @@ pub(crate) struct PurgedObject {
     pub(crate) len: u64,
     /// A user has deleted the object, so its chunks are due for deletion.
     pub(crate) is_deleted: bool,
-}
-
-/// Whether a search may read objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ObjectSearch {
-    /// Reads the objects that no search has read yet.
-    Complete,
-    /// Considers only the objects that an earlier search has read.
-    KnownObjects,
 }
 
 /// Returns the blobs for which a purge has no SHA-256.
@@ -56,67 +43,69 @@ fn blobs_without_hash(
     blobs.filter(|it| !hashed.contains(it)).collect()
 }
 
-/// Returns the git id of an object, or `None` if this node does not store the object.
-fn blob_id(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-    entry: &CatalogEntry,
-    search: ObjectSearch,
-) -> VolumeResult<Option<Oid>> {
-    let ids = &service.state.object_blob_ids.0;
-    let known = lock(ids).get(&entry.sha256).copied();
-    if known.is_none() && search == ObjectSearch::KnownObjects || entry.len > OBJECT_BYTES_MAX {
-        return Ok(None);
-    }
-    let Some(head) = service.objects.object_head(volume, entry.sha256)? else {
-        return Ok(None);
-    };
-    // A deletion can take the manifest too.
-    if !volume
-        .missing_chunks(&head, 1)
-        .is_ok_and(|it| it.is_empty())
-    {
-        return Ok(None);
-    }
-    let id = known.map_or_else(|| volume.hash_as_blob(&head), Ok)?;
-    lock(ids).insert(entry.sha256, id);
-    Ok(Some(id))
-}
-
-/// Lists the objects on this disk with content that a purge names only by its git id.
-pub(crate) fn find(
-    service: &RetentionService,
-    volume: &Arc<Volume>,
-    removals: &HistoryRemovals,
-    search: ObjectSearch,
-) -> VolumeResult<Vec<PurgedObject>> {
-    let mut purges_by_blob: HashMap<Oid, Vec<Oid>> = HashMap::new();
-    for (note, order) in &removals.purges {
-        for blob in blobs_without_hash(removals, note, order) {
-            purges_by_blob.entry(blob).or_default().push(note.to);
+impl PurgeEraser {
+    /// Returns the git id of an object, or `None` if this node does not store the object.
+    fn blob_id(
+        &self,
+        volume: &Arc<Volume>,
+        entry: &CatalogEntry,
+        search: ObjectSearch,
+    ) -> VolumeResult<Option<Oid>> {
+        let ids = &self.blob_ids;
+        let known = lock(ids).get(&entry.sha256).copied();
+        if known.is_none() && search == ObjectSearch::KnownObjects || entry.len > OBJECT_BYTES_MAX {
+            return Ok(None);
         }
-    }
-    let (mut found, mut cursor) = (Vec::new(), FeedCursor::default());
-    let mut has_more = !purges_by_blob.is_empty();
-    while has_more {
-        let page = service.objects.catalog.page_after(cursor);
-        (cursor, has_more) = (page.next, page.has_more);
-        let is_latest = |it: &&CatalogEntry| {
-            service.objects.catalog.entry(volume.name(), &it.sha256) == Some(**it)
+        let Some(head) = self.objects.object_head(volume, entry.sha256)? else {
+            return Ok(None);
         };
-        for entry in page.entries.iter().filter(is_latest) {
-            let Some(blob) = blob_id(service, volume, entry, search)? else {
-                continue;
-            };
-            let purges = purges_by_blob.get(&blob).into_iter().flatten();
-            found.extend(purges.map(|purge| PurgedObject {
-                purge: *purge,
-                blob,
-                sha256: Sha256(entry.sha256),
-                len: entry.len,
-                is_deleted: entry.fate == ObjectFate::Deleted,
-            }));
+        // A deletion can take the manifest too.
+        if !volume
+            .missing_chunks(&head, 1)
+            .is_ok_and(|it| it.is_empty())
+        {
+            return Ok(None);
         }
+        let id = known.map_or_else(|| volume.hash_as_blob(&head), Ok)?;
+        lock(ids).insert(entry.sha256, id);
+        Ok(Some(id))
     }
-    Ok(found)
+
+    /// Lists the objects on this disk with content that a purge names only by its git id.
+    pub(crate) fn find_small_objects(
+        &self,
+        volume: &Arc<Volume>,
+        removals: &HistoryRemovals,
+        search: ObjectSearch,
+    ) -> VolumeResult<Vec<PurgedObject>> {
+        let mut purges_by_blob: HashMap<Oid, Vec<Oid>> = HashMap::new();
+        for (note, order) in &removals.purges {
+            for blob in blobs_without_hash(removals, note, order) {
+                purges_by_blob.entry(blob).or_default().push(note.to);
+            }
+        }
+        let (mut found, mut cursor) = (Vec::new(), FeedCursor::default());
+        let mut has_more = !purges_by_blob.is_empty();
+        while has_more {
+            let page = self.objects.catalog.page_after(cursor);
+            (cursor, has_more) = (page.next, page.has_more);
+            let is_latest = |it: &&CatalogEntry| {
+                self.objects.catalog.entry(volume.name(), &it.sha256) == Some(**it)
+            };
+            for entry in page.entries.iter().filter(is_latest) {
+                let Some(blob) = self.blob_id(volume, entry, search)? else {
+                    continue;
+                };
+                let purges = purges_by_blob.get(&blob).into_iter().flatten();
+                found.extend(purges.map(|purge| PurgedObject {
+                    purge: *purge,
+                    blob,
+                    sha256: Sha256(entry.sha256),
+                    len: entry.len,
+                    is_deleted: entry.fate == ObjectFate::Deleted,
+                }));
+            }
+        }
+        Ok(found)
+    }
 }

@@ -77,10 +77,12 @@ impl ChunkStore {
         // Flush the remaining files after a failure, and report the first error.
         let mut result = Ok(());
         for w in packs {
-            result = result.and(self.flush_pack(&w));
+            let flushed = self.flush_pack(&w);
+            result = result.and(flushed);
         }
         for w in containers {
-            result = result.and(self.flush_container(&w));
+            let flushed = self.flush_container(&w);
+            result = result.and(flushed);
         }
         result.map_err(io)
     }

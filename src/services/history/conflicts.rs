@@ -1,0 +1,206 @@
+//! Serves `cellfs conflicts`, `resolve` and `merges`. Threads: any that may block.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::commands::{ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand};
+use super::reports::{ChangeReport, ConflictCheckout, ConflictPage, MergesResponse};
+use super::{HistoryService, use_current_name};
+use crate::base::id::Oid;
+use crate::base::path::VolumePath;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fs::history_tip;
+use crate::model::history::resolve;
+use crate::model::record::model::FileKind;
+use crate::services::volumes::commands::{PathRequest, ref_conflicts};
+use crate::services::volumes::reports::ConflictReport;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::volume::ChangeRequest;
+
+/// Maximum number of conflicts per response.
+const CONFLICTS_MAX: usize = 500;
+
+/// Converts between two types with the same JSON representation.
+fn convert_via_json<T: Serialize, U: DeserializeOwned>(value: &T) -> CommandResult<U> {
+    let value = serde_json::to_value(value).map_err(CommandError::bug)?;
+    serde_json::from_value(value).map_err(CommandError::bug)
+}
+
+fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -> ConflictReport {
+    for v in c.main.iter_mut().chain(&mut c.copies) {
+        use_current_name(&mut v.name, &v.node, names);
+    }
+    c
+}
+
+impl HistoryService {
+    pub(crate) fn conflicts(&self, what: &ConflictsCommand) -> CommandResult<ConflictPage> {
+        let v = self.volumes.require(what.volume.clone())?;
+        let all = self
+            .volumes
+            .history(&v)
+            .conflicts(&history_tip(&v.view()))?;
+        let below = |p: &VolumePath| {
+            let (p, top) = (p.as_bytes(), what.below.as_bytes());
+            top.is_empty()
+                || p.strip_prefix(top)
+                    .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+        };
+        let hits: Vec<_> = all.iter().filter(|c| below(&c.path)).collect();
+        let skip = usize::try_from(what.skip).unwrap_or(usize::MAX);
+        let names = self.members.names();
+        let mut out = Vec::new();
+        for c in hits.iter().skip(skip).take(CONFLICTS_MAX) {
+            out.push(with_current_names(convert_via_json(c)?, &names));
+        }
+        // Conflicts between refs follow those between files.
+        let refs = match what.below.is_root() {
+            true => ref_conflicts(&v)?,
+            false => Vec::new(),
+        };
+        let page = refs
+            .iter()
+            .skip(skip.saturating_sub(hits.len()))
+            .take(CONFLICTS_MAX - out.len());
+        out.extend(page.map(|c| with_current_names(c.clone(), &names)));
+        Ok(ConflictPage {
+            warnings: if skip == 0 {
+                self.volumes.conflict_warnings(&v, &out)
+            } else {
+                Vec::new()
+            },
+            conflicts: out,
+            total: (hits.len() + refs.len()) as u64,
+        })
+    }
+
+    pub(crate) fn resolve(&self, what: ResolveCommand) -> CommandResult<ChangeReport> {
+        let v = self.volumes.require(what.of.volume.clone())?;
+        let history = self.volumes.history(&v);
+        let path = what.of.path.clone();
+        let names = self.members.names();
+        // `--take` refers to members by current name.
+        let take = match &what.take {
+            RequestedResolution::Main => Some(resolve::ConflictChoice::Main),
+            RequestedResolution::Copy(p) => {
+                let name = p.names().pop();
+                Some(resolve::ConflictChoice::Copy(name.ok_or_else(|| {
+                    CommandError::usage("--take needs the name of a copy").hint("cellfs conflicts")
+                })?))
+            }
+            RequestedResolution::Node(n) => {
+                let by_name = names.iter().find(|(_, name)| *name == n);
+                Some(resolve::ConflictChoice::Node(
+                    by_name.map_or_else(|| n.clone(), |(id, _)| id.clone()),
+                ))
+            }
+            RequestedResolution::Edited { .. } => None,
+        };
+        let edited = match &what.take {
+            RequestedResolution::Edited { file, seen } => {
+                if !file.starts_with(self.options.state.join("tmp")) {
+                    return Err(CommandError::usage(
+                        "the edited file is outside the node's temporary directory",
+                    ));
+                }
+                Some((fs::read(file)?, seen.clone()))
+            }
+            _ => None,
+        };
+        let at = path.clone();
+        v.flush_path(&path)?;
+        let made = v.apply_changes(move |view, stage, _| {
+            let now = history_tip(view);
+            let take = match (take, edited) {
+                (Some(take), _) => take,
+                (None, Some((bytes, seen))) => {
+                    // Refuse the edit if the conflict's versions changed since the checkout.
+                    if history.conflict_fingerprint(&now, &at)? != seen {
+                        return Err(CommandError::failed(format!(
+                            "{at} was changed while you edited it"
+                        ))
+                        .hint("your text is kept; edit again: cellfs resolve --edit"));
+                    }
+                    resolve::ConflictChoice::Bytes(
+                        stage
+                            .put(ObjectKind::Blob, bytes)
+                            .map_err(CommandError::failed)?,
+                    )
+                }
+                (None, None) => return Err(CommandError::bug("nothing to take")),
+            };
+            let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
+                stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
+                Ok(())
+            };
+            let changes = history.resolve(&now, &at, &take, &mut keep)?;
+            Ok(ChangeRequest {
+                changes,
+                message: format!("resolve {at}"),
+                output: (),
+            })
+        });
+        let ((), commit) = made??;
+        Ok(ChangeReport {
+            path,
+            commit: commit.map(|c| c.to_string()),
+            changed: 1,
+            ..ChangeReport::default()
+        })
+    }
+
+    pub(crate) fn checkout(&self, what: &PathRequest) -> CommandResult<ConflictCheckout> {
+        let v = self.volumes.require(what.volume.clone())?;
+        let history = self.volumes.history(&v);
+        let now = history_tip(&v.view());
+        let conflict: ConflictReport = convert_via_json(&history.conflict(&now, &what.path)?)?;
+        let conflict = with_current_names(conflict, &self.members.names());
+        let seen = history.conflict_fingerprint(&now, &what.path)?;
+        let past = history.snapshot_at(&now, "main")?;
+        let dir = self.create_scratch_dir()?;
+        let mut files = Vec::new();
+        for (n, version) in conflict.main.iter().chain(&conflict.copies).enumerate() {
+            let e = past.find(&version.path)?;
+            let e =
+                e.ok_or_else(|| CommandError::failed("the file changed during the checkout"))?;
+            let file = dir.join(format!("version-{n}"));
+            match e.dir {
+                Some(_) => fs::write(&file, b""),
+                None if e.kind == FileKind::Large => {
+                    let to = fs::File::create(&file)?;
+                    v.fetch_and_copy(&e.blob, &to)?;
+                    Ok(())
+                }
+                None => fs::write(&file, past.bytes(&e.blob)?.as_slice()),
+            }?;
+            files.push(file);
+        }
+        let result = dir.join("result");
+        fs::write(&result, b"")?;
+        Ok(ConflictCheckout {
+            conflict,
+            dir,
+            files,
+            result,
+            seen,
+        })
+    }
+
+    pub(crate) fn merges(&self, what: &MergesCommand) -> CommandResult<MergesResponse> {
+        let v = self.volumes.require(what.volume.clone())?;
+        let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
+        let history = self.volumes.history(&v);
+        let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);
+        let found = v.repo().read_across_prunes(read)?;
+        let mut found: MergesResponse = convert_via_json(&found)?;
+        let names = self.members.names();
+        for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
+            use_current_name(&mut s.name, &s.node, &names);
+        }
+        Ok(found)
+    }
+}

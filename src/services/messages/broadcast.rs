@@ -1,0 +1,172 @@
+//! Serves `cellfs send` and `cellfs receive`. Threads: the runtime.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::commands::{CellMessage, MessageCursor, MessagePage, SendCommand, SendReport};
+use super::inbox::PeerBroadcast;
+use super::{FLOODED_MESSAGE, MessageService, current_members};
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::gossip::limits;
+use crate::network::peers::MemberState;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// With enough confirmations, the report waits this long for the other live members.
+const REPORT_GRACE: Duration = Duration::from_millis(200);
+/// Below the timeout of the control client.
+const WAIT_MAX: Duration = Duration::from_secs(100);
+/// A receiver that was killed holds its place for up to this long.
+const RECEIVE_WAIT: Duration = Duration::from_secs(2);
+/// Messages that are still being sent to some member. Beyond that, the oldest is given up.
+const SENDING_MAX: usize = 1024;
+
+/// Sends a message until all members have confirmed.
+async fn spread(
+    service: &MessageService,
+    message: &PeerBroadcast,
+    members: &[NodeId],
+) -> Option<()> {
+    let (peers, state, number) = (service.members.peers()?, &service.state, message.number);
+    let direct = members.iter().map(|&member| async move {
+        while state.awaits(number, member) {
+            match peers.call(member, message).await {
+                Ok(true) => state.confirm(number, member),
+                _ => sleep(RETRY_PAUSE).await,
+            }
+        }
+    });
+    let flood = async {
+        let mut pause = RETRY_PAUSE;
+        loop {
+            let mut unlinked = peers.members();
+            unlinked.retain(|m| m.state == MemberState::Alive && !m.connected);
+            if unlinked.iter().any(|m| state.awaits(number, m.node)) {
+                let payload = postcard::to_extend(message, vec![FLOODED_MESSAGE]).ok()?;
+                peers.announce(payload).ok()?;
+            }
+            sleep(pause).await;
+            pause *= 2;
+        }
+    };
+    tokio::select! {
+        _ = join_all(direct) => Some(()),
+        failed = flood => failed,
+    }
+}
+
+impl MessageService {
+    /// Broadcasts a message, and waits for confirmations. Too few confirmations are no error here.
+    pub(crate) async fn send_message(
+        self: &Arc<Self>,
+        request: SendCommand,
+    ) -> CommandResult<SendReport> {
+        let (peers, state) = (self.members.require_peers()?, &self.state);
+        let body = BASE64.decode(request.body.as_bytes());
+        let (tag, body) = (request.tag, body.map_err(CommandError::usage)?);
+        limits::check_message(&tag, body.len()).map_err(CommandError::usage)?;
+        let mut others = current_members(peers);
+        others.retain(|member| member.node != peers.node());
+        let hint = "`cellfs members` lists the members and their state";
+        if peers.connected().is_empty() {
+            let what = "the message was not sent, because no other member is connected";
+            return Err(CommandError::failed(what).hint(hint));
+        }
+        if request.acks > others.len() {
+            let (acks, count) = (request.acks, others.len());
+            let what =
+                format!("--acks {acks} exceeds the number of other members, which is {count}");
+            return Err(CommandError::usage(what).hint(hint));
+        }
+        let number = (state.run, state.sent.fetch_add(1, Ordering::Relaxed));
+        let body = body.into();
+        let message = PeerBroadcast { number, tag, body };
+        state.deliver(peers.node(), message.clone());
+        let (confirmations, mut confirmed) = watch::channel(BTreeSet::new());
+        {
+            let mut sending = lock(&state.sending);
+            if sending.len() == SENDING_MAX {
+                sending.pop_first();
+            }
+            sending.insert(number, confirmations);
+        }
+        let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(WAIT_MAX);
+        let (this, ids): (_, Vec<_>) = (self.clone(), others.iter().map(|m| m.node).collect());
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let _ = timeout_at(deadline, spread(&this, &message, &ids)).await;
+            lock(&this.state.sending).remove(&number);
+        }));
+        let _ = timeout_at(
+            deadline,
+            confirmed.wait_for(|all| all.len() >= request.acks),
+        )
+        .await;
+        let live = || others.iter().filter(|m| m.state == MemberState::Alive);
+        let all_live = confirmed.wait_for(|all| live().all(|m| all.contains(&m.node)));
+        let _ = timeout_at(deadline.min(Instant::now() + REPORT_GRACE), all_live).await;
+        let mut report = SendReport::default();
+        for member in others {
+            match confirmed.borrow().contains(&member.node) {
+                true => report.confirmed.push(member.name),
+                false => report.unconfirmed.push(member.name),
+            }
+        }
+        Ok(report)
+    }
+
+    /// Returns the messages after a cursor, waiting briefly for the first one.
+    pub(crate) async fn receive_messages(
+        &self,
+        tag: Option<&str>,
+        since: Option<MessageCursor>,
+    ) -> CommandResult<MessagePage> {
+        // With this code, `cellfs receive` waits for the next start.
+        let absent = || CommandError::new(CommandExitCode::Unreachable, "the node is not running");
+        let peers = self.members.peers().filter(|_| !self.stop.is_cancelled());
+        let generation = peers.map(|_| self.state.run).ok_or_else(absent)?;
+        limits::check_message(tag.unwrap_or("any"), 0).map_err(CommandError::usage)?;
+        let place = self.state.receivers.try_acquire();
+        let mut inbox = self.state.inbox.subscribe();
+        let position = match since {
+            Some(cursor) if cursor.generation == generation => cursor.position,
+            Some(_) => 0,
+            None => inbox.borrow().end(),
+        };
+        if since.is_some() && place.is_ok() {
+            let arrival = inbox.wait_for(|inbox| inbox.end() > position);
+            let _ = timeout(RECEIVE_WAIT, self.stop.run_until_cancelled(arrival)).await;
+        }
+        let (page, position) = inbox.borrow().read(position, tag).map_err(|missed| {
+            CommandError::failed(format!(
+                "this receiver read too slowly, and missed {missed} messages"
+            ))
+        })?;
+        let names = if page.is_empty() {
+            Default::default()
+        } else {
+            self.members.names()
+        };
+        let describe = |(author, message): (NodeId, PeerBroadcast)| CellMessage {
+            name: names.get(&author.to_string()).cloned().unwrap_or_default(),
+            node: author.to_string(),
+            tag: message.tag,
+            body: BASE64.encode(&message.body),
+        };
+        Ok(MessagePage {
+            must_poll: place.is_err(),
+            messages: page.into_iter().map(describe).collect(),
+            cursor: MessageCursor {
+                generation,
+                position,
+            },
+        })
+    }
+}

@@ -1,0 +1,53 @@
+//! Questions to connected members: how far their purges are, and whether they store a volume.
+//!
+//! A release without retention resets the stream, which counts as no answer.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::VolumeName;
+use crate::base::timeouts;
+use crate::network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
+use crate::volume::removal::PurgeProgress;
+
+/// The purges that a node knows, each with the volume, the note and the node's progress.
+pub(crate) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PurgesRequest;
+
+impl PeerRequest for PurgesRequest {
+    type Answer = PurgeList;
+    const KIND: RequestKind = RequestKind::Purges;
+    const BYTES_MAX: usize = 0;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+    const ANSWER_BYTES_MAX: usize = 4 << 20;
+}
+
+/// Asks whether the member has a volume, or is to get it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoresRequest(pub(crate) VolumeName);
+
+impl PeerRequest for StoresRequest {
+    type Answer = bool;
+    const KIND: RequestKind = RequestKind::StoresVolume;
+    const BYTES_MAX: usize = NAME_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn released_requests_keep_their_bytes() {
+        let volume = || "cell".parse::<VolumeName>().unwrap();
+        assert_request_bytes(&PurgesRequest, &[b"\x12\0"]);
+        let purges = vec![(volume(), [7; 20], PurgeProgress::Pruned)];
+        assert_answer_bytes::<PurgesRequest>(purges, &[b"\x01\x04cell", &[7; 20], &[1]]);
+        assert_request_bytes(&StoresRequest(volume()), &[b"\x12\x02\x04cell"]);
+        assert_answer_bytes::<StoresRequest>(false, &[&[0]]);
+    }
+}
