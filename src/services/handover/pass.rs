@@ -385,9 +385,12 @@ impl HandoverPass<'_> {
         volume: &Arc<Volume>,
         versions: Vec<(&HeldCopy, Option<Oid>, MemberHoldings)>,
     ) {
+        let mut keepers = Vec::new();
         for (copy, base, answers) in versions {
-            match self.hand_over_copy(volume, copy, base, answers).await {
-                Ok(()) => {
+            let handed = self.hand_over_copy(volume, copy, (base, &keepers), answers);
+            match handed.await {
+                Ok(promisers) => {
+                    keepers = promisers;
                     (lock(self.handed).heads).insert((volume.name().clone(), copy.head));
                     self.advance();
                     let progress = &mut lock(self.status).progress;
@@ -399,13 +402,14 @@ impl HandoverPass<'_> {
         }
     }
 
+    /// `base` is the next newer version, and `keepers` have it. Returns who was asked to keep this one.
     async fn hand_over_copy(
         &self,
         volume: &Arc<Volume>,
         copy: &HeldCopy,
-        base: Option<Oid>,
+        (base, keepers): (Option<Oid>, &[NodeId]),
         mut answers: MemberHoldings,
-    ) -> Result<(), PassObstacle> {
+    ) -> Result<Vec<NodeId>, PassObstacle> {
         let (node, name) = (self.service, [ContentName::of(&copy.item)]);
         let offer = TakeOffer {
             volume: volume.name().clone(),
@@ -425,7 +429,7 @@ impl HandoverPass<'_> {
             if !node.roles.is_going() {
                 return Err(("the handover was cancelled".to_owned(), true));
             }
-            let candidates = self.list_candidates(volume, copy, &answers, &refusals);
+            let candidates = self.list_candidates(volume, copy, (&answers, keepers), &refusals);
             match next_step(&candidates, copy.needed as usize) {
                 HandoverStep::Promise(mut peers) => {
                     // Each member that is asked reads the whole content.
@@ -434,7 +438,7 @@ impl HandoverPass<'_> {
                     }
                     let terms = DropTerms {
                         promises: copy.needed,
-                        peers,
+                        peers: peers.clone(),
                         counts_for_number: copy.owners.is_some(),
                     };
                     let dropped = node
@@ -443,7 +447,7 @@ impl HandoverPass<'_> {
                         .await;
                     attempts += 1;
                     match dropped {
-                        Ok(()) => return Ok(()),
+                        Ok(()) => return Ok(peers),
                         Err(why) if attempts >= PROMISE_ATTEMPTS => return Err((why.0, true)),
                         Err(_) => sleep(RETRY_PAUSE * attempts).await,
                     }
@@ -470,7 +474,7 @@ impl HandoverPass<'_> {
                 .ask_members(volume, (&name, false), &connected);
             answers = fresh.await.pop().unwrap_or_default();
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     /// Returns the member's reason if it refuses.
@@ -493,7 +497,7 @@ impl HandoverPass<'_> {
         &self,
         volume: &Volume,
         copy: &HeldCopy,
-        answers: &MemberHoldings,
+        (answers, keepers): (&MemberHoldings, &[NodeId]),
         refusals: &BTreeMap<NodeId, String>,
     ) -> Vec<HandoverCandidate> {
         let (node, mut members) = (self.service, self.service.members.others());
@@ -520,6 +524,7 @@ impl HandoverPass<'_> {
                 holding: answers.iter().find(|it| it.0 == id).and_then(|it| it.1),
                 is_going: node.roles.is_draining(id),
                 may_take: (copy.owners.is_some() || keeps_all) && !refusals.contains_key(&id),
+                has_base: keepers.contains(&id),
             }
         };
         members.into_iter().map(describe).collect()

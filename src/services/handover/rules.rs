@@ -22,6 +22,8 @@ pub struct HandoverCandidate {
     pub is_going: bool,
     /// Whether the member's own rules, or the layout, let it keep the content.
     pub may_take: bool,
+    /// Whether the member keeps the next newer version of the file.
+    pub has_base: bool,
 }
 
 /// Why content cannot be handed over now.
@@ -54,8 +56,9 @@ pub fn next_step(candidates: &[HandoverCandidate], needed: usize) -> HandoverSte
         return HandoverStep::Promise(holders.iter().map(|it| it.node).collect());
     };
     takers.retain(|it| it.may_take);
-    // A cached copy needs no transfer, and a member that cannot be asked comes last.
-    takers.sort_by_key(|it| std::cmp::Reverse(it.holding));
+    // A cached copy needs no transfer, and a member that cannot be asked comes last. Without
+    // the base, a member would fetch and store the whole version instead of the difference.
+    takers.sort_by_key(|it| std::cmp::Reverse((it.holding, it.has_base)));
     let Some(chosen) = takers.get(..lacking) else {
         // A member that is away may have a copy, whatever its rules say.
         let away = candidates

@@ -143,6 +143,7 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
                 holding: [None, Some(Incomplete), Some(Cached), Some(Retained)][random.usize(..4)],
                 is_going: random.u8(..4) == 0,
                 may_take: random.bool(),
+                has_base: random.bool(),
             })
             .collect();
         let of = |id: &NodeId| candidates[usize::from(id.0[0])];
@@ -234,4 +235,20 @@ fn pointer_without_an_upload_is_missing_only_while_a_host_is_away() {
     assert!(ContentKind::LfsFile.is_missing(false, true));
     assert!(ContentKind::LfsFile.is_missing(true, false));
     assert!(ContentKind::Object.is_missing(false, false));
+}
+
+#[test]
+fn an_old_version_goes_to_the_member_that_keeps_its_successor() {
+    let candidate = |n: u8, has_base| HandoverCandidate {
+        node: NodeId([n; 32]),
+        holding: Some(CopyHolding::Incomplete),
+        is_going: false,
+        may_take: true,
+        has_base,
+    };
+    let candidates = [candidate(1, false), candidate(2, true)];
+    assert_eq!(
+        next_step(&candidates, 1),
+        HandoverStep::Offer(vec![NodeId([2; 32])])
+    );
 }
