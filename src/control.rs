@@ -20,6 +20,7 @@ pub mod restart;
 pub mod server;
 pub(crate) mod socket;
 pub mod table;
+mod watched_stream;
 
 pub(crate) use command::command;
 pub use command::{Command, WithDownload, WithProgress, WithUpload};

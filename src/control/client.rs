@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind::{ConnectionRefused, NotADirectory, NotFound};
 use std::io::{self, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,16 +11,16 @@ use super::byte_stream::{self, StreamCopyError};
 use super::command::{Command, WithDownload, WithProgress, WithUpload};
 use super::failure::{CommandError, CommandExitCode, CommandResult};
 use super::lines::{self, LINE_BYTES_MAX, ProgressUpdate};
-use super::socket::{SOCKET_NAME, SocketPath};
+use super::watched_stream::WatchedStream;
 
-/// The longest silence of a node, unless the command has [`Command::NO_TIMEOUT`].
+/// The longest silence of a node that runs, unless the command has [`Command::NO_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A connection to the node of a state directory.
 #[derive(Debug)]
 pub struct ControlClient {
     state: PathBuf,
-    stream: BufReader<UnixStream>,
+    stream: BufReader<WatchedStream>,
 }
 
 impl ControlClient {
@@ -44,7 +43,7 @@ impl ControlClient {
     /// # Errors
     /// Fails if the socket exists but is not accessible.
     pub fn try_connect(state: &Path) -> CommandResult<Option<Self>> {
-        match SocketPath::new(state, SOCKET_NAME).and_then(|it| UnixStream::connect(it.path())) {
+        match WatchedStream::connect(state) {
             Ok(stream) => Ok(Some(Self {
                 state: state.to_owned(),
                 stream: BufReader::new(stream),
@@ -127,11 +126,9 @@ impl ControlClient {
 
     fn send<C: Command>(&mut self, command: &C) -> CommandResult<()> {
         let line = lines::encode_request(command)?;
-        let timeout = (!C::NO_TIMEOUT).then_some(RESPONSE_TIMEOUT);
         let stream = self.stream.get_mut();
-        let sent = (stream.set_read_timeout(timeout))
-            .and_then(|()| stream.set_write_timeout(timeout))
-            .and_then(|()| stream.write_all(&line));
+        stream.silence_max = (!C::NO_TIMEOUT).then_some(RESPONSE_TIMEOUT);
+        let sent = stream.write_all(&line);
         sent.map_err(|e| self.no_response_error(&e))
     }
 
@@ -145,9 +142,6 @@ impl ControlClient {
 
     fn no_response_error(&self, e: &io::Error) -> CommandError {
         let why = match e.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                format!("no response in {} s", RESPONSE_TIMEOUT.as_secs())
-            }
             io::ErrorKind::UnexpectedEof => "it ended the connection".to_owned(),
             _ => e.to_string(),
         };

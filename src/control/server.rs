@@ -21,6 +21,9 @@ use super::table::{CommandTable, send_answer};
 /// Idle connections are closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The connections that wait for their turn are accepted too, so that a busy node answers probes.
+const ACCEPTED_MAX: usize = 8 * CONNECTIONS_MAX;
+
 /// A bound control socket. The socket file is removed on drop.
 #[derive(Debug)]
 pub struct ControlServer {
@@ -51,7 +54,8 @@ impl ControlServer {
 
     /// Answers requests until `stop`.
     pub async fn run(self: Arc<Self>, table: Arc<CommandTable>, stop: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(ACCEPTED_MAX));
+        let turns = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
@@ -65,9 +69,9 @@ impl ControlServer {
                     continue;
                 }
             };
-            let table = Arc::clone(&table);
+            let (table, turns) = (Arc::clone(&table), Arc::clone(&turns));
             tokio::spawn(async move {
-                if let Err(error) = serve(stream, &table).await {
+                if let Err(error) = serve(stream, &table, &turns).await {
                     tracing::debug!(%error, "a control connection ended early");
                 }
                 drop(permit);
@@ -83,8 +87,13 @@ impl Drop for ControlServer {
     }
 }
 
-async fn serve(stream: UnixStream, table: &CommandTable) -> io::Result<()> {
+async fn serve(stream: UnixStream, table: &CommandTable, turns: &Semaphore) -> io::Result<()> {
     let mut connection = BufReader::new(stream);
+    let first = tokio::time::timeout(IDLE_TIMEOUT, connection.fill_buf()).await??;
+    if first.is_empty() {
+        return Ok(());
+    }
+    let _turn = turns.acquire().await;
     loop {
         let mut line = Vec::new();
         let mut bounded = (&mut connection).take(LINE_BYTES_MAX as u64);
