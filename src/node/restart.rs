@@ -14,10 +14,10 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::NodeInner;
 use crate::base::config::NodeOptions;
@@ -30,7 +30,6 @@ use crate::control::restart::TAKES_OVER;
 use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
 use crate::services::copies::keep::rules::PinRules;
 use crate::services::copies::promises::book::PromiseBook;
-use crate::volume::Volume;
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
@@ -126,9 +125,8 @@ impl InheritedState {
     }
 }
 
-/// Checks that `program` supports the current handover format, and can read the promises in `state`
-/// and the pins of `volumes`. Returns its promises format.
-fn check_compatible(program: &Path, state: &Path, volumes: &[Arc<Volume>]) -> CommandResult<u64> {
+/// Checks that `program` supports the current handover format. Returns the formats that it knows.
+fn ask_formats(program: &Path) -> CommandResult<Value> {
     let name = program.display();
     let cannot = |why: String| {
         CommandError::failed(format!("{name} cannot take over: {why}")).hint(
@@ -140,43 +138,51 @@ fn check_compatible(program: &Path, state: &Path, volumes: &[Arc<Volume>]) -> Co
         .args(["version", "--json"])
         .output()
         .map_err(|e| cannot(e.to_string()))?;
-    let said: serde_json::Value = serde_json::from_slice(&out.stdout)
+    let said: Value = serde_json::from_slice(&out.stdout)
         .map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
     if said["disk"]["handed"] != HANDOVER {
         return Err(cannot("its handover format is incompatible".to_owned()));
     }
-    let pins_format = said["disk"]["pins"].as_u64().unwrap_or(0);
-    let mut pins = volumes.iter().map(|it| PinRules::path_in(it.dir()));
-    if let Some(path) = pins.find(|it| !PinRules::is_readable_by(pins_format, it)) {
-        let path = path.display();
-        return Err(cannot(format!("it is too old to read {path}")).hint(format!(
-            "stop this node, remove {path}, start the older version and repeat each `cellfs pin` \
-             and `cellfs drop`; programs lose their open files: cellfs umount --all"
-        )));
-    }
-    let promises_format = said["disk"]["promises"].as_u64().unwrap_or(0);
-    check_promises(program, state, promises_format).map(|()| promises_format)
+    Ok(said["disk"].clone())
 }
 
-/// Refuses a program that would exit on the promises after the exec, and leave the folders dead.
-fn check_promises(program: &Path, state: &Path, promises_format: u64) -> CommandResult<()> {
-    let path = PromiseBook::path_in(state);
-    let stored = std::fs::read(&path).unwrap_or_default().first().copied();
-    if stored.is_some_and(|version| u64::from(version) > promises_format) {
-        let (name, path) = (program.display(), path.display());
-        let what = format!("{name} cannot take over: it is too old to read {path}");
-        return Err(CommandError::failed(what).hint(format!(
-            "stop this node, remove {path} while no other node drops a copy or leaves, and start \
-             the older version; programs lose their open files: cellfs umount --all"
-        )));
+/// Refuses a program that would fail on a state file after the exec, and names every such file.
+fn check_state_files(
+    (program, formats): (&Path, &Value),
+    state: &Path,
+    volumes: &[PathBuf],
+) -> CommandResult<()> {
+    let known = |name: &str| formats[name].as_u64().unwrap_or(0);
+    let mut files: Vec<_> = volumes.iter().map(|it| PinRules::path_in(it)).collect();
+    files.retain(|it| !PinRules::is_readable_by(known("pins"), it));
+    let promises = PromiseBook::path_in(state);
+    let stored = std::fs::read(&promises).unwrap_or_default();
+    if (stored.first()).is_some_and(|version| u64::from(*version) > known("promises")) {
+        files.push(promises);
     }
-    Ok(())
+    if files.is_empty() {
+        return Ok(());
+    }
+    let files: Vec<_> = files.iter().map(|it| it.display().to_string()).collect();
+    let (name, files) = (program.display(), files.join(" and "));
+    let what = format!("{name} cannot take over: it is too old to read {files}");
+    Err(CommandError::failed(what).hint(format!(
+        "while no other node drops a copy or leaves, stop this node, remove {files}, start the \
+         older version, and repeat each `cellfs pin` and `cellfs drop`; programs lose their open \
+         files: cellfs umount --all"
+    )))
 }
 
 impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
-        let promises_format = check_compatible(&program, &self.options.state, &self.volumes.all())?;
+        let formats = ask_formats(&program)?;
+        let check_files = || {
+            let volumes = self.volumes.all();
+            let dirs: Vec<_> = volumes.iter().map(|it| it.dir().to_owned()).collect();
+            check_state_files((&program, &formats), &self.options.state, &dirs)
+        };
+        check_files()?;
         if self.members.is_leaving() || self.stop.is_cancelled() {
             return Err(CommandError::failed("the node is shutting down"));
         }
@@ -209,8 +215,8 @@ impl NodeInner {
                 .hint("cellfs status")
             })?);
         }
-        // Pausing can take long, and a promise made meanwhile converts the file.
-        check_promises(&program, &self.options.state, promises_format)?;
+        // Pausing can take long, and a promise or a pin made meanwhile converts its file.
+        check_files()?;
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
@@ -298,14 +304,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_program_is_refused_only_while_it_cannot_read_the_promises() {
+    fn an_older_program_is_refused_with_all_files_that_it_cannot_read() {
         let dir = tempfile::tempdir().unwrap();
-        let check = |format| check_promises(Path::new("cellfs"), dir.path(), format);
+        let (state, volumes) = (dir.path(), [dir.path().to_owned()]);
+        let check = |format: u8| {
+            let formats = serde_json::json!({"promises": format, "pins": format});
+            check_state_files((Path::new("cellfs"), &formats), state, &volumes)
+        };
         assert!(check(1).is_ok());
-        std::fs::write(PromiseBook::path_in(dir.path()), [1, 0]).unwrap();
+        std::fs::write(PromiseBook::path_in(state), [1, 0]).unwrap();
         assert!(check(1).is_ok());
-        std::fs::write(PromiseBook::path_in(dir.path()), [2, 0]).unwrap();
-        assert!(check(1).unwrap_err().what.contains("too old to read"));
+        std::fs::write(PromiseBook::path_in(state), [2, 0]).unwrap();
+        assert!(check(1).unwrap_err().what.ends_with("/promises"));
+        std::fs::write(PinRules::path_in(state), [2, 0]).unwrap();
+        let hint = check(1).unwrap_err().hint.unwrap();
+        assert!(hint.contains("/pins and ") && hint.contains("/promises, start"));
         assert!(check(2).is_ok());
     }
 }
