@@ -42,6 +42,10 @@ impl<const N: usize> RecordFile<N> {
             let why = format!("{} is damaged or from another version", path.display());
             return Err(io::Error::other(why));
         }
+        // Every write leaves at least the magic.
+        if bytes.is_empty() && path.exists() {
+            tracing::warn!(path = %path.display(), "the file is empty, so its records are lost");
+        }
         let body = bytes.get(MAGIC_BYTES..).unwrap_or_default();
         let frames = body.chunks(N + CHECKSUM_BYTES);
         let valid = frames.map_while(|frame| load(crc::verify_record(frame)?.try_into().ok()?));

@@ -25,7 +25,7 @@ pub(crate) mod wire;
 
 use std::sync::Arc;
 
-use self::availability::AvailabilityCheck;
+use self::availability::{AvailabilityCheck, VolumeAvailability};
 use self::holdings::HoldingFinder;
 use self::last_copies::LastCopyGuard;
 use self::leave::LeaveService;
@@ -91,7 +91,11 @@ impl HandoverService {
         });
         table.serve(self, |this, _, UnavailableRequest(volume)| async move {
             let found = this.availability.search().await?;
-            CommandResult::Ok(found.get(&volume).and_then(|it| it.unavailable.clone()))
+            CommandResult::Ok(
+                found
+                    .get(&volume)
+                    .and_then(VolumeAvailability::for_other_node),
+            )
         });
     }
 }

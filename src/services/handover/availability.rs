@@ -54,11 +54,21 @@ pub(crate) struct AvailabilityCheck {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeAvailability {
     /// How much content no reachable node has, and an example.
-    pub(crate) unavailable: Option<(u64, String)>,
+    unavailable: Option<(u64, String)>,
+    /// Why the content cannot be listed.
+    failure: Option<String>,
     /// The content with fewer copies than `--copies` asks for.
     scarce: u64,
     /// The content that no search has reached yet.
     unchecked: u64,
+}
+
+impl VolumeAvailability {
+    /// To a node that relies on this one, content that cannot be listed is unavailable.
+    pub(super) fn for_other_node(&self) -> Option<(u64, String)> {
+        let failure = self.failure.clone().map(|why| (1, why));
+        failure.or_else(|| self.unavailable.clone())
+    }
 }
 
 type SearchOutcome = BTreeMap<VolumeName, VolumeAvailability>;
@@ -118,7 +128,7 @@ impl AvailabilityCheck {
                         .await
                 }
                 Err(error) => VolumeAvailability {
-                    unavailable: Some((1, format!("volume {}: {}", volume.name(), error.what))),
+                    failure: Some(format!("volume {}: {}", volume.name(), error.what)),
                     ..VolumeAvailability::default()
                 },
             };
@@ -229,7 +239,9 @@ impl AvailabilityCheck {
         let (own, foreign) = tokio::join!(self.search(), foreign);
         let (mut red, mut yellow): (Vec<_>, Vec<_>) =
             (foreign.into_iter().flatten().collect(), Vec::new());
+        let mut failures = Vec::new();
         for (name, found) in own? {
+            failures.extend(found.failure);
             red.extend(found.unavailable.map(describe_unavailable));
             let counts = [
                 (found.scarce, "with fewer copies than --copies asks for"),
@@ -248,6 +260,8 @@ impl AvailabilityCheck {
         };
         let red = (red.into_iter()).map(|it| reason(HealthColor::Red, "content-unavailable", it));
         let yellow = (yellow.into_iter()).map(|it| reason(HealthColor::Yellow, "copy-missing", it));
-        Ok(red.chain(yellow).collect())
+        let failures =
+            (failures.into_iter()).map(|it| reason(HealthColor::Red, "state-unreadable", it));
+        Ok(failures.chain(red).chain(yellow).collect())
     }
 }

@@ -241,7 +241,7 @@ fn pointer_without_an_upload_is_missing_only_while_a_host_is_away() {
 fn an_old_version_goes_to_the_member_that_keeps_its_successor() {
     let candidate = |n: u8, has_base| HandoverCandidate {
         node: NodeId([n; 32]),
-        holding: Some(CopyHolding::Incomplete),
+        holding: Some(Incomplete),
         is_going: false,
         may_take: true,
         has_base,

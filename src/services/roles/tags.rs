@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use crate::base::sync::lock;
 use crate::base::{durable, text_file};
+use crate::control::failure::{CommandError, CommandResult};
 
 /// Gossip key for a node's tags.
 pub(crate) const KEY: &str = "tags";
@@ -78,17 +79,20 @@ impl NodeTags {
     }
 
     /// Replaces the node's tags. Blocking.
-    pub(crate) fn set(&self, tags: Vec<String>) -> Result<(), String> {
+    pub(crate) fn set(&self, tags: Vec<String>) -> CommandResult<()> {
+        let usage =
+            |why| CommandError::usage(why).hint("for example: cellfs tags --set ssd,berlin");
         if let Some(why) = tags.iter().find_map(|t| validation_error(t)) {
-            return Err(why);
+            return Err(usage(why));
         }
         let tags: BTreeSet<String> = tags.into_iter().collect();
         if tags.len() > TAGS_MAX {
-            return Err(format!("a node has at most {TAGS_MAX} tags"));
+            return Err(usage(format!("a node has at most {TAGS_MAX} tags")));
         }
         let mut own = lock(&self.own);
         let text: String = tags.iter().map(|t| format!("{t}\n")).collect();
-        durable::replace(&self.path, text.as_bytes(), 0o600).map_err(|e| e.to_string())?;
+        durable::replace(&self.path, text.as_bytes(), 0o600)
+            .map_err(|e| CommandError::failed(format!("cannot store the tags: {e}")))?;
         *own = tags;
         Ok(())
     }
@@ -115,6 +119,9 @@ mod tests {
         }
         assert!(t.set((0..33).map(|n| format!("t{n}")).collect()).is_err());
         assert_eq!(t.to_gossip(), "eu-1,ssd");
+        let unwritable = NodeTags::open(dir.path().join("missing/tags")).unwrap();
+        let failure = unwritable.set(vec!["ssd".into()]).unwrap_err();
+        assert_eq!((failure.code.number(), failure.hint), (1, None));
         t.set(Vec::new()).unwrap();
         assert_eq!(t.to_gossip(), "");
         assert_eq!(parse("a,b c,,d"), ["a", "d"]);

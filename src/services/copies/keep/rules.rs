@@ -77,8 +77,15 @@ impl PinRules {
     }
 
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let name =
-            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let name = |error: io::Error| {
+            let remedy = match error.kind() {
+                io::ErrorKind::InvalidData => {
+                    "; remove the file, and repeat each `cellfs pin` and `cellfs drop`"
+                }
+                _ => "",
+            };
+            io::Error::new(error.kind(), format!("{}: {error}{remedy}", path.display()))
+        };
         Ok(Self {
             by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
             path: path.to_owned(),

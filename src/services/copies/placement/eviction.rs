@@ -261,7 +261,12 @@ impl EvictionService {
             .blocking(move |it| Ok(volume.evict(cached, &known_files(it, &volume)?)?));
         let gone: HashSet<Oid> = gone.await?.into_iter().collect();
         let open = heads.into_iter().filter(|it| !gone.contains(it));
-        refused.extend(open.map(|it| (it, "a program has it open".to_owned())));
+        refused.extend(open.map(|it| {
+            (
+                it,
+                "a program has it open, or had until a few seconds ago".to_owned(),
+            )
+        }));
         Ok(refused)
     }
 

@@ -194,12 +194,22 @@ impl CellSnapshot {
     }
 
     /// Explains the state of one piece of content in a sentence.
-    fn describe_copies(&self, copies: u8, owners: &[usize], claims: &[CopyClaim]) -> String {
+    pub(super) fn describe_copies(
+        &self,
+        copies: u8,
+        owners: &[usize],
+        claims: &[CopyClaim],
+    ) -> String {
         let is_connected = |at: &usize| self.conditions[*at].is_connected;
+        // Right after a number is set, nobody has made claims yet. That does not mean that copies lack.
+        let is_unheard = |at: &usize| is_connected(at) && self.members[*at].claims.is_none();
         let holders = (0..claims.len()).filter(|at| claims[*at].is_held && is_connected(at));
         let number = format_count(copies.into(), "copy", "copies");
         let held = holders.clone().count();
-        let mut parts = vec![format!("{held} of {number} on connected nodes")];
+        let mut parts = vec![match owners.iter().any(is_unheard) {
+            true => format!("{number}, still being counted"),
+            false => format!("{held} of {number} on connected nodes"),
+        }];
         let mut name = |what: &str, nodes: &[usize]| {
             let names: Vec<&str> = nodes.iter().map(|at| &*self.members[*at].name).collect();
             if !names.is_empty() {
@@ -207,7 +217,7 @@ impl CellSnapshot {
             }
         };
         let (mut lacking, away): (Vec<_>, Vec<_>) = owners.iter().copied().partition(is_connected);
-        lacking.retain(|at| !claims[*at].is_held);
+        lacking.retain(|at| !claims[*at].is_held && !is_unheard(at));
         let surplus: Vec<_> = holders.filter(|at| !owners.contains(at)).collect();
         name("owned by", owners);
         name("still to reach", &lacking);

@@ -214,3 +214,17 @@ async fn the_status_names_what_is_missing_and_what_moves() {
         assert!(note.starts_with(beginning), "{note}");
     }
 }
+
+#[test]
+fn an_owner_without_claims_is_not_said_to_lack_its_copy() {
+    let (mut cell, claims) = (cell(OTHER), [CopyClaim::default(); 2]);
+    assert_eq!(
+        cell.describe_copies(1, &[OTHER], &claims),
+        "0 of 1 copy on connected nodes; owned by other; still to reach other"
+    );
+    cell.members[OTHER].claims = None;
+    assert_eq!(
+        cell.describe_copies(1, &[OTHER], &claims),
+        "1 copy, still being counted; owned by other"
+    );
+}

@@ -266,9 +266,7 @@ impl PlacementService {
         let peers = self.members.require_peers()?;
         if let Some(set) = what.set {
             self.blocking(move |this| {
-                this.roles.tags.set(set).map_err(|why| {
-                    CommandError::usage(why).hint("for example: cellfs tags --set ssd,berlin")
-                })?;
+                this.roles.tags.set(set)?;
                 this.publish_tags()?;
                 Ok(this.keep.rescan_all()?)
             })
