@@ -464,6 +464,7 @@ impl ChunkStore {
                 Err(e) if !is_damage(&e) => return Err(io_error("read a chunk")(e)),
                 _ => {
                     self.discard_damaged(id, location);
+                    self.record_damage();
                     return Err(ChunkError::Damaged(*id));
                 }
             }
@@ -487,6 +488,14 @@ impl ChunkStore {
                 (location, container::read(&self.dir, &sha256, at, chunk.len))
             }
         })
+    }
+
+    /// Makes the removal of damaged chunks durable. After a restart they would otherwise count as
+    /// intact, and a read of their container checks nothing.
+    fn record_damage(&self) {
+        if let Err(error) = self.flush() {
+            tracing::warn!(%error, "cannot record that chunks are damaged");
+        }
     }
 
     /// Drops a damaged copy of a chunk and falls back to a copy in a container, if any.

@@ -350,6 +350,9 @@ impl ChunkStore {
             }
             cursor = after;
         }
+        if !out.damaged.is_empty() {
+            self.record_damage();
+        }
         *kept = Some(cursor);
         // No fsync: losing the position only repeats work.
         let text = cursor.to_text();

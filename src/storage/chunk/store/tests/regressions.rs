@@ -149,3 +149,22 @@ fn filled_zeros_stay_a_hole() {
     c.flush().unwrap();
     assert!(content(&c, &sha256).unwrap().0.iter().all(|b| *b == 0));
 }
+
+#[test]
+fn damage_that_a_scrub_or_a_read_has_found_outlasts_a_restart() {
+    let finders: [fn(&ChunkStore) -> bool; 2] = [
+        |store| store.scrub(u64::MAX).unwrap().damaged.len() == 1,
+        |store| matches!(store.read(&chunk(1).0), Err(ChunkError::Damaged(_))),
+    ];
+    for finds_damage in finders {
+        let dir = folder();
+        let store = open(dir.path());
+        let sha256 = adopt(&store, &[1, 2]).unwrap();
+        let data = disk::open(&container::data_path(dir.path(), &sha256)).unwrap();
+        data.write_all_at(b"damage", 5).unwrap();
+        assert!(finds_damage(&store));
+        drop(store);
+        let (_, is_complete) = content(&open(dir.path()), &sha256).unwrap();
+        assert!(!is_complete);
+    }
+}
