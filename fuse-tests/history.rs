@@ -113,6 +113,34 @@ fn a_file_is_followed_through_moves_deletes_and_restores() {
 
 #[needs::fuse]
 #[test]
+fn diff_shows_a_change_of_type_and_reports_lost_output() {
+    let lab = TestCluster::new();
+    let (a, outside) = (lab.first("n1"), lab.dir("outside"));
+    fs::write(outside.join("in"), "not in the volume\n").expect("written");
+    a.write("was-file", "file\n");
+    symlink(&outside, a.at("was-link")).expect("linked");
+    a.wait_committed();
+    let before = a.cell().view.expect("a commit");
+    for name in ["was-file", "was-link"] {
+        fs::remove_file(a.at(name)).expect("removed");
+        fs::create_dir(a.at(name)).expect("made");
+        a.write(&format!("{name}/in"), "inner\n");
+    }
+    a.wait_committed();
+    let args = ["diff", &before, "main", a.dir().to_str().expect("UTF-8")];
+    let text = a.cli(&args);
+    let count = |line| text.lines().filter(|it| *it == line).count();
+    let lines = ["-file", "+inner", "--- /dev/null", "+++ /dev/null"];
+    assert_eq!(lines.map(count), [1, 2, 2, 2], "{text}");
+
+    let mut command = Command::new(harness::program());
+    command.args(args).env("CELLFS_STATE", a.state());
+    command.stdout(fs::File::create("/dev/full").expect("opened"));
+    assert_eq!(command.output().expect("it runs").status.code(), Some(1));
+}
+
+#[needs::fuse]
+#[test]
 fn diff_compares_two_revisions() {
     let lab = TestCluster::new();
     let a = lab.first("n1");

@@ -1,27 +1,26 @@
 //! The commands `log`, `diff` and `restore`.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io::{self, IsTerminal};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
-use super::output::{TextTable, format_time, print_json_list, print_line, print_note, short_id};
+use super::output::{
+    TextTable, format_time, print_all, print_json_list, print_line, print_note, short_id,
+};
 use super::paths::quoted;
 use super::volume_paths::{resolve_path, resolve_target};
 use crate::base::commit_time::CLOCK_WARNING_PREFIX;
-use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::{calendar, clock};
 use crate::control::client::ControlClient;
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::StatusCommand;
 use crate::services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
-use crate::services::history::reports::{ChangeReport, DiffExport, LogEntry, SkippedPath};
+use crate::services::history::reports::{ChangeReport, LogEntry, SkippedPath};
 
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
@@ -129,43 +128,38 @@ pub(super) fn diff(args: DiffArgs) -> CommandResult<()> {
     let (a, b) = (args.a, args.b);
     let export = client.call(&DiffCommand { of, a, b })?;
     let _scratch = ExportDirGuard(export.dir.clone());
-    (export.paths.iter()).try_for_each(|path| print_file_diff(&export, path))
+    print_diff(&export.dir)
 }
 
-fn print_file_diff(d: &DiffExport, path: &VolumePath) -> CommandResult<()> {
-    let side = |name: &str| -> PathBuf {
-        let rest = OsString::from_vec(path.as_bytes().to_vec());
-        let here = Path::new(name).join(rest);
-        match d.dir.join(&here).symlink_metadata() {
-            Ok(_) => here,
-            Err(_) => "/dev/null".into(),
-        }
-    };
+/// Compares the directories `a` and `b` in `dir`. Given single paths, git would follow links.
+fn print_diff(dir: &Path) -> CommandResult<()> {
+    for side in ["a", "b"] {
+        fs::create_dir_all(dir.join(side))?;
+    }
     let color = match io::stdout().is_terminal() {
         true => "--color=always",
         false => "--color=never",
     };
     let mut child = Command::new("git")
         .args(["--no-pager", "diff", "--no-index", "--no-prefix"])
-        .args(["--no-ext-diff", color, "--"])
-        .args([side("a"), side("b")])
-        .current_dir(&d.dir)
+        .args(["--no-ext-diff", "--no-renames", color, "--", "a", "b"])
+        .current_dir(dir)
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_CEILING_DIRECTORIES", &d.dir)
+        .env("GIT_CEILING_DIRECTORIES", dir)
         .stdin(Stdio::null())
+        // git does not report a failed write, so this program prints the output.
+        .stdout(Stdio::piped())
         .spawn()
         .map_err(|e| {
             CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
         })?;
+    let printed = child.stdout.take().map_or(Ok(()), print_all);
     let status = child.wait()?;
+    printed?;
     match status.code() {
         // Exit code 1 means the files differ.
         Some(0 | 1) => Ok(()),
-        None => Err(CommandError::new(
-            CommandExitCode::BrokenPipe,
-            "the reader has gone",
-        )),
         _ => Err(CommandError::failed(format!(
             "git diff ended with {status}"
         ))),

@@ -17,8 +17,21 @@ pub(super) const CLEAR_LINE: &str = "\r\x1b[2K";
 
 /// Prints a line as it is.
 pub(super) fn print_raw(text: impl Display) -> CommandResult<()> {
+    print_bytes(format!("{text}\n").as_bytes())
+}
+
+/// Prints all bytes of a reader as they are.
+pub(super) fn print_all(mut from: impl io::Read) -> CommandResult<()> {
+    let mut buffer = vec![0; 64 << 10];
+    while let len @ 1.. = from.read(&mut buffer)? {
+        print_bytes(&buffer[..len])?;
+    }
+    Ok(())
+}
+
+fn print_bytes(bytes: &[u8]) -> CommandResult<()> {
     let mut out = io::stdout().lock();
-    let written = writeln!(out, "{text}").and_then(|()| out.flush());
+    let written = out.write_all(bytes).and_then(|()| out.flush());
     written.map_err(|e| match e.kind() {
         io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
         _ => CommandError::failed(format!("standard output: {e}")),
