@@ -176,6 +176,17 @@ fn conflict_is_listed_and_resolved_on_all_nodes() {
 
 #[needs::fuse]
 #[test]
+fn a_directory_can_be_chosen_by_its_node() {
+    let lab = TestCluster::new();
+    let make_directory = |n: &RunningNode| fs::create_dir(n.at("k")).expect("made");
+    let (a, _b) = diverge_and_merge(&lab, |_| {}, make_directory, |n| n.write("k", "file"));
+    a.cli(&["resolve", "k", "--volume", "cell", "--take", "node:n1"]);
+    assert_eq!(names(a.dir()), ["k", "ready"]);
+    assert!(a.at("k").is_dir());
+}
+
+#[needs::fuse]
+#[test]
 fn conflict_is_resolved_by_node_or_in_an_editor() {
     let lab = TestCluster::new();
     let (a, b) = create_conflict(&lab);
