@@ -456,6 +456,10 @@ fn killed_import_resumes_without_duplicates() {
     fs::write(top.join("new"), b"new").expect("written");
     assert_eq!(import().0, 2);
     assert_eq!(import().0, 0);
+    // The record says nothing about another volume.
+    node.cli(&["volume", "create", "second"]);
+    let added = node.cli(&[&args[..], &["--volume", "second"]].concat());
+    assert_eq!(added.lines().count(), files.len() + 1);
     // Without a running node, the import exits with code 4.
     fs::write(&files[5], b"changed again").expect("written");
     let setup = node.stop();

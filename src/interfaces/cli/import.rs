@@ -8,7 +8,7 @@
 //! reported only after the record is synced. Threads: a directory walker, the upload workers, and
 //! the main thread writing the record.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -29,7 +29,7 @@ use crate::base::sync::lock;
 use crate::base::{durable, text_file};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::services::objects::commands::AddCommand;
+use crate::services::objects::commands::{AddCommand, ListObjectsCommand};
 
 /// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;
@@ -107,17 +107,36 @@ fn format_line(id: &Cid, path: &Path, fingerprint: ImportFingerprint) -> String 
     format!("{id}\t{path}\t{size}\t{time_ns}\n")
 }
 
-fn parse_line(line: &str) -> Option<(PathBuf, ImportFingerprint)> {
+fn parse_line(line: &str) -> Option<(PathBuf, (Cid, ImportFingerprint))> {
     let [id, path, size, time_ns] = Vec::from_iter(line.split('\t'))[..] else {
         return None;
     };
-    id.parse::<Cid>().ok()?;
     let (size, time_ns) = (size.parse().ok()?, time_ns.parse().ok()?);
-    Some((unescaped(path)?, ImportFingerprint { size, time_ns }))
+    let fingerprint = ImportFingerprint { size, time_ns };
+    Some((unescaped(path)?, (id.parse().ok()?, fingerprint)))
 }
 
 /// The files already imported.
-type ImportedFiles = HashMap<PathBuf, ImportFingerprint>;
+type ImportedFiles = HashMap<PathBuf, (Cid, ImportFingerprint)>;
+
+/// Forgets the files that the volume lacks. The record may come from another volume or cell.
+fn retain_stored(known: &mut ImportedFiles, args: &ImportArgs) -> CommandResult<()> {
+    let (mut client, mut stored, mut after) = (args.state.connect()?, HashSet::new(), None);
+    loop {
+        let volume = args.volume.name()?;
+        let page = match client.call(&ListObjectsCommand { volume, after }) {
+            // The first release has no list of objects.
+            Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
+            page => page?,
+        };
+        after = page.objects.last().map(|it| it.id);
+        stored.extend(page.objects.iter().map(|it| it.id));
+        if !page.more {
+            known.retain(|_, (id, _)| stored.contains(id));
+            return Ok(());
+        }
+    }
+}
 
 /// The open record file.
 #[derive(Debug)]
@@ -172,7 +191,7 @@ impl ImportRecord {
             let one = one.strip_prefix(text_file::UTF8_BOM).unwrap_or(one);
             let one = one.trim_ascii();
             match str::from_utf8(one).ok().and_then(parse_line) {
-                Some((path, fingerprint)) => done.insert(path, fingerprint),
+                Some((path, file)) => done.insert(path, file),
                 None if one.is_empty() => None,
                 None => return invalid_line(n + 1),
             };
@@ -281,7 +300,7 @@ impl ImportWalker {
         if !m.is_file() || self.except.as_deref() == Some(path) {
             return Ok(false);
         }
-        let is_done = self.known.get(path) == Some(&ImportFingerprint::of(&m));
+        let is_done = self.known.get(path).map(|it| it.1) == Some(ImportFingerprint::of(&m));
         self.skipped += u64::from(is_done);
         Ok(!is_done)
     }
@@ -321,10 +340,14 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
     drop(args.state.connect()?);
     let opened = args.record.as_deref().map(ImportRecord::open);
     let (mut record, known) = opened.transpose()?.unzip();
+    let mut known = known.unwrap_or_default();
+    if !known.is_empty() {
+        retain_stored(&mut known, args)?;
+    }
     let mut walk = ImportWalker {
         top: dir.clone(),
         todo: vec![dir],
-        known: known.unwrap_or_default(),
+        known,
         except: record.as_ref().map(|r: &ImportRecord| r.path.clone()),
         skipped: 0,
         failed: Vec::new(),
@@ -436,7 +459,7 @@ mod tests {
             let text = format_line(&id, &path, fingerprint);
             let text = text.strip_suffix('\n').unwrap();
             assert!(!text.contains(['\n', '\r']));
-            assert_eq!(parse_line(text), Some((path, fingerprint)));
+            assert_eq!(parse_line(text), Some((path, (id, fingerprint))));
             for (n, _) in text.char_indices() {
                 // A truncated line never parses as a different path.
                 let other = parse_line(&text[..n]);
