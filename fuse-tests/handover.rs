@@ -680,3 +680,36 @@ fn snapshots_move_to_a_node_that_joined_after_the_cut() {
     assert!(fs::read(b.at(".cellfs/at/8d/film.bin")).expect("read") == bytes);
     assert_names(&b.cli(&["retention"]), &["--keep-daily"]);
 }
+
+#[needs::fuse]
+#[test]
+fn a_node_that_joins_again_does_not_drain() {
+    let lab = TestCluster::new();
+    let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
+    a.cli(&["replicas", "1"]);
+    a.cli(&["drain", "n2"]);
+    b.cli(&["leave"]);
+    let b = b.kill().join(&a.invite(1)).start();
+    let layout = b.cli(&["layout"]);
+    assert!(!layout.contains("draining"), "{layout}");
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_that_was_forgotten_while_it_was_off_turns_red() {
+    let lab = TestCluster::new();
+    let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
+    let b = b.stop();
+    a.cli(&["forget", "n2", "--yes"]);
+    let b = b.start();
+    let check = || b.try_cli(&["status", "--check"]);
+    wait_until(
+        SOON,
+        || check().status.code() == Some(7),
+        || messages(&check()),
+    );
+    for args in [&["token", "create", "t"][..], &["invite"]] {
+        let output = b.try_cli(args);
+        assert_eq!(output.status.code(), Some(5), "{}", messages(&output));
+    }
+}

@@ -472,7 +472,17 @@ impl PeerNetwork {
         }
     }
 
+    /// Returns whether a member says that this node was forgotten. A node that was off at the time
+    /// learns it in no other way.
+    #[must_use]
+    pub fn is_refused_as_forgotten(&self) -> bool {
+        (self.refusals().into_values()).any(|it| it == PeerRefusal::Forgotten)
+    }
+
     fn may_invite(&self) -> Result<(), PeersError> {
+        if self.is_refused_as_forgotten() {
+            return Err(PeerRefusal::Forgotten.into());
+        }
         self.refuse_if_read_only()?;
         Ok(self.core.check_chain_length()?)
     }

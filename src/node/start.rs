@@ -225,6 +225,9 @@ async fn start_services(
     });
     if origin == MembershipOrigin::Joined {
         first_sync(node, &volume, readiness).await;
+        if let Err(failure) = node.placement.end_former_drain().await {
+            readiness.note(format!("this node still drains: {}", failure.what));
+        }
     } else {
         reconnect_at_start(node, readiness).await?;
         if was_off && !node.options.join.is_empty() {

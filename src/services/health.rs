@@ -154,7 +154,7 @@ impl HealthService {
             return Vec::new();
         };
         let (mut reasons, states) = (Vec::new(), peers.states());
-        if !peers.is_member(self.members.id()) {
+        if !peers.is_member(self.members.id()) || peers.is_refused_as_forgotten() {
             let message = "this node is no longer a member, so its writes reach no other node";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));
         }

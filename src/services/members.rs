@@ -171,7 +171,8 @@ impl MemberService {
     /// Fails unless the other members accept changes from this node.
     pub(crate) fn require_writer(&self) -> CommandResult<()> {
         self.refuse_if_read_only()?;
-        if self.require_peers()?.may_write(self.id()) {
+        let peers = self.require_peers()?;
+        if peers.may_write(self.id()) && !peers.is_refused_as_forgotten() {
             return Ok(());
         }
         Err(

@@ -138,8 +138,8 @@ impl RoleService {
         }
     }
 
-    /// Returns the value of a `draining` setting that makes a member drain. The value names the
-    /// membership, so a node that leaves and joins again takes copies again.
+    /// Returns the value of a `draining` setting that makes a member drain. The value is the time
+    /// of the node's first admission, and every release must compute the same.
     pub(crate) fn drain_mark(&self, node: NodeId) -> Option<String> {
         let member = self
             .members

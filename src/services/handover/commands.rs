@@ -74,6 +74,9 @@ impl HandoverService {
             let drained = this.giver.wait(subject, HandoverGoal::ContentSoFar).await;
             drained.map_err(|why| {
                 let name = this.members.name_of(subject);
+                if !this.giver.roles.is_draining(subject) {
+                    return CommandError::failed(format!("the drain of {name} was cancelled"));
+                }
                 let hint = format!(
                     "the drain goes on when it can; to stop it: cellfs drain {name} --cancel"
                 );

@@ -81,6 +81,14 @@ fn add_planned_nodes(cell: &mut CellSnapshot, planned: &[PlannedNode]) {
 }
 
 impl PlacementService {
+    /// Ends the drain that this node has left behind when it left the cell.
+    pub(crate) async fn end_former_drain(self: &Arc<Self>) -> CommandResult<()> {
+        match self.roles.is_draining(self.members.id()) && !self.members.is_read_only {
+            true => self.set_own_drain(false).await,
+            false => Ok(()),
+        }
+    }
+
     /// Starts or ends a drain of this node. Refuses a drain if too few nodes would remain.
     pub(crate) async fn set_own_drain(self: &Arc<Self>, is_draining: bool) -> CommandResult<()> {
         let change = LayoutChange {
