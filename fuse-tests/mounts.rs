@@ -315,3 +315,27 @@ fn state_directory_and_port_are_exclusive() {
     assert_ne!(nowhere.status.code(), Some(0));
     node.stop();
 }
+
+#[needs::fuse]
+#[test]
+fn simultaneous_mounts_share_one_node_and_never_stack() {
+    let lab = TestCluster::new();
+    let (state, dirs) = (lab.path("state"), ["a", "b"].map(|it| lab.mount_point(it)));
+    let mount = |dir: &Path| {
+        let dir = dir.to_str().expect("UTF-8");
+        cellfs(&state, &["mount", dir, "--listen", "127.0.0.1:0"])
+            .status
+            .success()
+    };
+    let succeeded = std::thread::scope(|scope| {
+        let all = [0, 1, 0, 1, 0, 1]
+            .map(|at| &dirs[at])
+            .map(|dir| scope.spawn(|| mount(dir)));
+        all.map(|it| it.join().expect("no panic"))
+    });
+    lab.adopt(&state);
+    assert_eq!(succeeded.iter().filter(|it| **it).count(), 2);
+    assert!(dirs.iter().all(|it| is_mounted(it)));
+    assert!(cellfs(&state, &["umount", "--all"]).status.success());
+    assert!(!dirs.iter().any(|it| is_mounted(it)));
+}

@@ -173,3 +173,27 @@ fn restart_rejects_an_unusable_binary() {
     }
     a.stop();
 }
+
+#[needs::fuse]
+#[test]
+fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
+    let lab = TestCluster::new();
+    let config = lab.path("config.toml");
+    let write = |text: &str| std::fs::write(&config, text).expect("written");
+    write("options = 'noatime'");
+    let path = config.to_str().expect("UTF-8");
+    let node = lab.node("n1").args(["--config", path]).start();
+    for (text, cause) in [("kep = 'all'", "kep"), ("options = 'ro'", "mounted folder")] {
+        write(text);
+        let output = node.try_cli(&["restart"]);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && said.contains(cause),
+            "{said}"
+        );
+        node.write("still", "writable");
+    }
+    write("options = 'noatime'\nkeep = 'pinned'");
+    node.cli(&["restart"]);
+    assert!(node.cli(&["tags"]).contains("pinned"));
+}

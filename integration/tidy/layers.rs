@@ -109,6 +109,7 @@ const LAYERS: &[ModuleLayer] = &[
             "gossip",
             "control",
             "services",
+            "interfaces::http",
             "interfaces::git",
             "interfaces::export",
         ],

@@ -10,3 +10,7 @@ pub fn takes_over() -> bool {
     let id = std::process::id().to_string();
     std::env::var_os(TAKES_OVER).is_some_and(|v| *v == *id)
 }
+
+/// The environment variable that makes `mount` and `serve` only check their settings, and print the
+/// mount options and the level as JSON.
+pub const CHECKS_SETTINGS: &str = "CELLFS_CHECKS_SETTINGS";

@@ -23,13 +23,15 @@ use super::NodeInner;
 use crate::base::config::NodeOptions;
 use crate::base::format::HANDOVER;
 use crate::base::id::VolumeName;
+use crate::base::mount_options::MountOptions;
 use crate::base::sync::lock;
 use crate::base::sys;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::restart::TAKES_OVER;
+use crate::control::restart::{CHECKS_SETTINGS, TAKES_OVER};
 use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
 use crate::services::copies::keep::rules::PinRules;
 use crate::services::copies::promises::book::PromiseBook;
+use crate::services::volumes::MountedFolders as _;
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
@@ -125,8 +127,8 @@ impl InheritedState {
     }
 }
 
-/// Checks that `program` supports the current handover format. Returns the formats that it knows.
-fn ask_formats(program: &Path) -> CommandResult<Value> {
+/// Checks that `program` supports the current handover format. Returns its `version --json`.
+fn ask_version(program: &Path) -> CommandResult<Value> {
     let name = program.display();
     let cannot = |why: String| {
         CommandError::failed(format!("{name} cannot take over: {why}")).hint(
@@ -143,7 +145,37 @@ fn ask_formats(program: &Path) -> CommandResult<Value> {
     if said["disk"]["handed"] != HANDOVER {
         return Err(cannot("its handover format is incompatible".to_owned()));
     }
-    Ok(said["disk"].clone())
+    Ok(said)
+}
+
+/// Lets `program` read the settings now. After the exec, a wrong one would leave the folders dead.
+fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> CommandResult<()> {
+    let output = Command::new(program)
+        .args(std::env::args_os().skip(1))
+        .env(CHECKS_SETTINGS, "1")
+        .current_dir(&options.started_in)
+        .output()?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        let why = said
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("Error: ");
+        return Err(
+            CommandError::usage(format!("the node keeps running: {why}"))
+                .hint("correct the setting, and restart again"),
+        );
+    }
+    let (mount, level): (MountOptions, _) =
+        serde_json::from_slice(&output.stdout).map_err(CommandError::bug)?;
+    if has_mounts && (MountOptions { level, ..mount }) != options.mount {
+        let what =
+            "the node keeps running: a restart cannot change the options of a mounted folder";
+        return Err(CommandError::usage(what)
+            .hint("undo the change of `options`, or run cellfs umount --all and mount again"));
+    }
+    Ok(())
 }
 
 /// Refuses a program that would fail on a state file after the exec, and names every such file.
@@ -176,11 +208,14 @@ fn check_state_files(
 impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
-        let formats = ask_formats(&program)?;
+        let version = ask_version(&program)?;
+        if version["checks_settings"] == true {
+            check_settings(&program, &self.options, !self.folders.list().is_empty())?;
+        }
         let check_files = || {
             let volumes = self.volumes.all();
             let dirs: Vec<_> = volumes.iter().map(|it| it.dir().to_owned()).collect();
-            check_state_files((&program, &formats), &self.options.state, &dirs)
+            check_state_files((&program, &version["disk"]), &self.options.state, &dirs)
         };
         check_files()?;
         if self.members.is_leaving() || self.stop.is_cancelled() {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::configuration::NodeArgs;
-use super::output::{or_text, print_note};
+use super::output::{or_text, print_note, print_raw};
 use super::paths::{lexical, log_hint};
 use super::startup_screen::{StartupScreen, print_ready_info};
 use super::{logging, mount_point};
@@ -24,7 +24,8 @@ use crate::control::lock::{StateLock, StateLockError};
 use crate::control::readiness::{
     ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
 };
-use crate::control::restart::takes_over;
+use crate::control::restart::{CHECKS_SETTINGS, takes_over};
+use crate::interfaces::http;
 use crate::services::health::commands::StatusCommand;
 use crate::services::lifecycle::AttachCommand;
 use crate::services::members::commands::ReconnectCommand;
@@ -36,6 +37,8 @@ const DETACHED: &str = "--detached";
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// How long a node whose start has failed may take to end.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a mount waits for the node that another command is starting.
+const RIVAL_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a node with validated options.
 ///
@@ -91,6 +94,12 @@ fn start(
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let (mut options, names_volume) = args.options(dir, mount)?;
+    if std::env::var_os(CHECKS_SETTINGS).is_some() {
+        if let Some(files) = &options.tls {
+            http::load_tls(&files.cert, &files.key)?;
+        }
+        return print_raw(serde_json::json!([options.mount, options.mount.level]));
+    }
     if takes_over() {
         // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
         options.dir = None;
@@ -127,12 +136,32 @@ fn start(
         return attach_to_running(client, options, names_volume, args.foreground);
     }
     if !args.foreground {
-        return spawn_background(&options, process);
+        let Err(failure) = spawn_background(&options, process) else {
+            return Ok(());
+        };
+        // Another command may have started a node on the same state at the same moment.
+        let rival = options
+            .dir
+            .as_ref()
+            .and_then(|_| wait_for_node(&options.state));
+        return attach_to_running(rival.ok_or(failure)?, options, names_volume, false);
     }
     logging::start(&options)?;
     let screen = Arc::new(StartupScreen::new());
     let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
     run(options, readiness, process)
+}
+
+/// Connects to the node that holds the state directory, once that node has started.
+fn wait_for_node(state: &Path) -> Option<ControlClient> {
+    let began = Instant::now();
+    while StateLock::holder(state).is_some() && began.elapsed() < RIVAL_START_TIMEOUT {
+        match ControlClient::try_connect(state).ok()? {
+            Some(client) => return Some(client),
+            None => std::thread::sleep(Duration::from_millis(20)),
+        }
+    }
+    None
 }
 
 /// Passes `--join` to the running node, if there is one.

@@ -23,6 +23,7 @@ pub(super) fn run(args: &VersionArgs) -> CommandResult<()> {
             "version": version,
             "control": PROTOCOL_VERSION,
             "peer": PEER_PROTOCOL,
+            "checks_settings": true,
             "disk": BTreeMap::from_iter(DISK.iter().copied()),
         }));
     }

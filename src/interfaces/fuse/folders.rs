@@ -16,6 +16,8 @@ use crate::volume::Volume;
 #[derive(Debug, Default)]
 pub(crate) struct FolderTable {
     pub(crate) mounts: Mutex<Vec<FuseMount>>,
+    /// Held from the check for a mount on a directory until the new mount is listed. Before `mounts`.
+    mounting: Mutex<()>,
     last_mount: AtomicU64,
 }
 
@@ -28,6 +30,7 @@ impl FolderTable {
         is_node_read_only: bool,
         open: impl FnOnce() -> CommandResult<Arc<Volume>>,
     ) -> CommandResult<()> {
+        let _one_at_a_time = lock(&self.mounting);
         options.read_only |= is_node_read_only;
         // A mount's threads outlive `umount` for a moment, and `umount -l` while files are open.
         self.retain_mounts(|m| m.is_alive() && (m.dir() != dir || m.is_attached()));
