@@ -2,7 +2,7 @@
 //! draft.
 //!
 //! `.gitattributes` files are merged first, always with the text driver. A driver can change while
-//! the file's record stays the same, so [`StateDraft::derive_parts`] revisits every multi-version
+//! the file's record stays the same, so `StateDraft::derive_parts` revisits every multi-version
 //! file after an attribute or directory change.
 
 use std::sync::Arc;

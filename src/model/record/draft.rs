@@ -1,9 +1,9 @@
 //! A mutable state: a base state plus pending edits.
 //!
 //! Merges and changes set the asserted parts of records: the versions and locations written by
-//! commits. [`StateDraft::derive_parts`] then computes the rest: substitutes for missing parts,
+//! commits. `StateDraft::derive_parts` then computes the rest: substitutes for missing parts,
 //! directories kept for surviving children, cycle fallbacks and merged texts.
-//! [`StateDraft::finish`] writes the tries.
+//! `StateDraft::finish` writes the tries.
 //!
 //! Invariant: derived parts depend only on the asserted parts of the records. The base merely
 //! avoids recomputing unchanged records.
