@@ -3,6 +3,7 @@
 pub(crate) mod curl;
 mod failures;
 mod files;
+mod leader_changes;
 mod levels;
 mod listing;
 mod objects;

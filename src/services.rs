@@ -11,6 +11,7 @@ pub mod handover;
 pub mod health;
 pub mod history;
 pub(crate) mod inventory;
+pub(crate) mod leaders;
 pub mod levels;
 pub mod lifecycle;
 pub mod members;

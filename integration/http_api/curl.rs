@@ -52,6 +52,17 @@ impl CurlClient {
     /// Sends `request`, which is a method and a target. A target without a leading slash lies in
     /// `/v1/files/cell/`.
     pub(crate) fn send(&self, request: &str, headers: &[&str], body: Option<&[u8]>) -> CurlReply {
+        let reply = self.try_send(request, headers, body);
+        reply.unwrap_or_else(|| panic!("{request}: curl has failed"))
+    }
+
+    /// Like [`Self::send`], but returns `None` if no complete answer arrives.
+    pub(crate) fn try_send(
+        &self,
+        request: &str,
+        headers: &[&str],
+        body: Option<&[u8]>,
+    ) -> Option<CurlReply> {
         let (method, target) = request.split_once(' ').expect("a method and a target");
         let base = if target.starts_with('/') {
             ""
@@ -85,8 +96,7 @@ impl CurlClient {
             .expect("curl reads");
         drop(input);
         let output = child.wait_with_output().expect("curl ends");
-        assert!(output.status.success(), "{request}: {}", output.status);
-        CurlReply::parse(&output.stdout)
+        (output.status.success()).then(|| CurlReply::parse(&output.stdout))
     }
 
     pub(crate) fn call(&self, request: &str) -> CurlReply {

@@ -76,6 +76,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::copies", ANY_EARLIER),
     layer("services::replication", ANY_EARLIER),
     layer("services::levels", ANY_EARLIER),
+    layer("services::leaders", ANY_EARLIER),
     layer("services::files", ANY_EARLIER),
     layer("services::mirrors", ANY_EARLIER),
     layer("services::retention", ANY_EARLIER),

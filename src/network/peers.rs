@@ -308,6 +308,12 @@ impl PeerNetwork {
         all
     }
 
+    /// Returns whether a member lacks a link only because the first dial is still under way.
+    #[must_use]
+    pub fn awaits_first_dial(&self, node: NodeId) -> bool {
+        dial::addrs_to_dial(&self.core, node).is_some() && !lock(&self.core.tried).contains(&node)
+    }
+
     /// Returns the bytes received from and sent to a member since this node started, or `None` if
     /// the member was never connected.
     #[must_use]

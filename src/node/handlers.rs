@@ -63,9 +63,12 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
         node.folders.unmount(&dir)
     });
     table.add(node, |node, RestartCommand { program }| async move {
-        node.blocking(move |n| n.prepare_restart(program)).await
+        node.leaders.step_down().await;
+        let prepared = node.blocking(move |n| n.prepare_restart(program)).await;
+        prepared.inspect_err(|_| node.leaders.resume())
     });
     table.add(node, |node, ShutdownCommand| async move {
+        node.leaders.step_down().await;
         node.stop.cancel();
         Ok(())
     });

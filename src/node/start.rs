@@ -342,8 +342,9 @@ impl ShutdownSignals {
         tokio::select! {
             _ = self.term.recv() => tracing::info!("received SIGTERM"),
             _ = self.int.recv() => tracing::info!("interrupted"),
-            () = node.stop.cancelled() => tracing::info!("shutdown requested"),
+            () = node.stop.cancelled() => return tracing::info!("shutdown requested"),
         }
+        node.leaders.step_down().await;
     }
 }
 

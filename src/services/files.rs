@@ -10,7 +10,7 @@
 //! | 4. Conditions | They are judged before a long upload, and for good in the commit. | |
 //! | 5. Approval | The `--before-accept` command sees each change with its content. | |
 //! | 6. Second authorization | Step 1 again, because the upload and the approval take time. | |
-//! | 7. Forwarding | At the level `leader`, the leader of the path does the rest. | yes |
+//! | 7. Forwarding | At the level `leader`, the leader of the path catches up and does the rest. | yes |
 //!
 //! Invariants: step 1 precedes every lookup, so a refusal tells nothing about what exists. The
 //! [`backend`] is private, so no gateway can skip a step. Threads: the runtime, with disk access on
@@ -124,7 +124,11 @@ impl Files {
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
             Some(mut leader) => (leader.ask(call, ForwardedOperation::Stat(path, at), &[])).await,
-            None => self.backend.stat(&grant, &call.volume, path, at).await,
+            None => {
+                self.prepare_to_lead(&call.volume, call.demand, subject)
+                    .await?;
+                self.backend.stat(&grant, &call.volume, path, at).await
+            }
         }
     }
 
@@ -138,7 +142,11 @@ impl Files {
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
             Some(leader) => leader.read(call, target).await,
-            None => self.backend.read(&grant, &call.volume, target).await,
+            None => {
+                self.prepare_to_lead(&call.volume, call.demand, subject)
+                    .await?;
+                self.backend.read(&grant, &call.volume, target).await
+            }
         }
     }
 
@@ -189,8 +197,28 @@ impl Files {
             let sent: Vec<_> = sent.collect();
             return (leader.ask(call, ForwardedOperation::Write(operation), &sent)).await;
         }
+        // A write by path catches up as part of its turn.
+        if let [object @ FilesSubject::Object(_)] = subjects[..] {
+            self.prepare_to_lead(&call.volume, call.demand, object)
+                .await?;
+        }
         let target = (&call.volume, call.demand);
         self.backend.write(&grant, target, operation, bodies).await
+    }
+
+    /// The rest of step 7, on the node that answers.
+    async fn prepare_to_lead(
+        &self,
+        volume: &VolumeName,
+        demand: ConsistencyDemand,
+        subject: FilesSubject<'_>,
+    ) -> FilesResult<()> {
+        if demand.level != ConsistencyLevel::Leader {
+            return Ok(());
+        }
+        (self.backend)
+            .catch_up_as_leader(volume, subject, demand.timeout)
+            .await
     }
 
     /// Returns a body for each change, which is empty unless the change has content.

@@ -47,6 +47,7 @@ use crate::services::handover::take::ContentTaker;
 use crate::services::health::HealthService;
 use crate::services::history::HistoryService;
 use crate::services::inventory::InventoryService;
+use crate::services::leaders::LeaderService;
 use crate::services::levels::LevelService;
 use crate::services::levels::confirm::SyncWaiter;
 use crate::services::members::MemberService;
@@ -108,6 +109,7 @@ pub(crate) struct Services {
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) levels: Arc<LevelService>,
+    pub(crate) leaders: Arc<LeaderService>,
     pub(crate) files: Arc<Files>,
     pub(crate) mirrors: Arc<MirrorService>,
     pub(crate) retention: Arc<RetentionService>,
@@ -209,8 +211,11 @@ impl Services {
                 stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
                 passes
             ]);
+            let leaders = service!(LeaderService [
+                members, roles, volumes
+            ] state: Default::default());
             let files = Arc::new(Files::new(service!(FilesStore [
-                options, members, tokens, roles, volumes, objects, levels, approval
+                options, members, tokens, roles, volumes, objects, levels, leaders, approval
             ] hot_files: Default::default())));
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication
@@ -303,6 +308,7 @@ impl Services {
                 scrub,
                 replication,
                 levels,
+                leaders,
                 files,
                 mirrors,
                 retention,
@@ -329,6 +335,7 @@ impl Services {
         self.placement.serve_requests(&mut table);
         self.replication.serve_requests(&mut table);
         self.levels.serve_requests(&mut table);
+        self.leaders.serve_requests(&mut table);
         self.retention.serve_requests(&mut table);
         self.handover.serve_requests(&mut table);
         self.files.serve_requests(&mut table);

@@ -134,7 +134,7 @@ fn status_of(error: &FilesError) -> StatusCode {
         E::UploadStalled => StatusCode::REQUEST_TIMEOUT,
         E::Path(P::NotDirectory(_) | P::IsDirectory(_) | P::NotEmpty(_)) => StatusCode::CONFLICT,
         E::Path(P::Exists(_) | P::IntoItself(_)) => StatusCode::CONFLICT,
-        E::NoContent(..) | E::SeveralLeaders => StatusCode::CONFLICT,
+        E::NoContent(..) => StatusCode::CONFLICT,
         E::StateExpired(_) | E::ContentExpired | E::ContentPurged => StatusCode::GONE,
         E::Path(P::ConditionFailed(..)) => StatusCode::PRECONDITION_FAILED,
         E::Path(P::TooManyEntries(_)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -145,7 +145,7 @@ fn status_of(error: &FilesError) -> StatusCode {
         E::NodeGoing(_) | E::Purging(_) | E::ObjectUnavailable(_) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
-        E::TooFewAnswers(_) | E::LeaderSilent => StatusCode::GATEWAY_TIMEOUT,
+        E::TooFewAnswers(_) | E::LeaderSilent | E::LeaderBehind => StatusCode::GATEWAY_TIMEOUT,
         E::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         E::Node(failure) => ApiError::from(failure.clone()).status,
     }
@@ -168,12 +168,13 @@ fn hint_for(error: &FilesError) -> String {
             &(report.describe_lacking() + "; consistency=lazy reads this node alone")
         }
         E::NotApproved(_) => "the node's --before-accept command refused the write",
-        E::BatchLength | E::BatchTooLarge | E::SeveralLeaders | E::Path(P::Overlap(_)) => {
+        E::BatchLength | E::BatchTooLarge | E::Path(P::Overlap(_)) => {
             "send the changes in separate requests"
         }
         E::ContentTooLong => "split the content",
         E::TooManyUploads => "try again in a moment, or use another node",
         E::UploadStalled | E::UploadBroken(_) => "nothing was stored; send the request again",
+        E::LeaderBehind => "nothing was changed; try again, or give a longer ?timeout=",
         E::LeaderTooOld => "upgrade the leader, or choose another level",
         E::LeaderLost(_) | E::LeaderSilent => {
             "the leader may or may not have applied the request; repeating is safe"

@@ -74,6 +74,8 @@ pub(crate) struct PeerContext {
     pub(super) large_cell: LargeCellState,
     /// Nodes that are neither dialled nor accepted, with which tests make a partition.
     pub(super) blocked: Mutex<HashSet<NodeId>>,
+    /// The members to which a link or a dial has ended since this node started.
+    pub(super) tried: Mutex<HashSet<NodeId>>,
     /// While set, all nodes are blocked.
     is_paused: AtomicBool,
     pub(super) throttle: Arc<NodeThrottle>,
@@ -117,6 +119,7 @@ impl PeerContext {
             announced: AtomicU64::new(0),
             large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
             blocked: Mutex::default(),
+            tried: Mutex::default(),
             is_paused: AtomicBool::new(config.is_paused),
             throttle: Arc::new(NodeThrottle::new(config.rate_limits)),
             changes: watch::channel(0).0,
@@ -439,6 +442,7 @@ impl PeerContext {
         if !current.is_some_and(|it| Arc::ptr_eq(it, link)) {
             return;
         }
+        lock(&self.tried).insert(link.node);
         links.remove(&link.node);
         self.add_former_traffic(link);
         drop(links);

@@ -28,6 +28,7 @@ use super::transport::{
 };
 use super::{admit, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
 
 /// Dials in flight.
@@ -242,7 +243,9 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
         };
         let Some(conn) = conn else { continue };
         let started = Instant::now();
-        handle_outgoing(core, conn, &mut refused).await;
+        if !handle_outgoing(core, conn, &mut refused).await {
+            lock(&core.tried).insert(node);
+        }
         // Reset the backoff after a long-lived connection.
         if started.elapsed() > 2 * BACKOFF_MAX {
             backoff = BACKOFF_MIN;
@@ -252,7 +255,7 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
 }
 
 /// Returns the addresses of a member that needs a dial.
-fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<SocketAddr>> {
+pub(super) fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<SocketAddr>> {
     let is_wanted = core.is_member(node) && core.link(node).is_none() && !core.is_blocked(node);
     Some(core.addrs_of(node)).filter(|addrs| is_wanted && !addrs.is_empty())
 }
@@ -273,6 +276,7 @@ async fn dial_repeatedly(
             Err(error) => error,
         };
         drop(slot);
+        lock(&core.tried).insert(node);
         tracing::debug!(peer = ?node, %error, "could not dial");
         if matches!(error, DialError::Refused) {
             // The member answers in time, so the short dials are enough for a while.
@@ -295,17 +299,20 @@ async fn back_off(backoff: &mut Duration) {
     *backoff = (2 * *backoff).min(BACKOFF_MAX);
 }
 
+/// Returns whether the member has accepted this node, on this connection or on another one.
 async fn handle_outgoing(
     core: &Arc<PeerContext>,
     conn: QuicConnection,
     refused: &mut Option<PeerRefusal>,
-) {
+) -> bool {
     let node = conn.node();
     match core.handshake(&conn).await {
         Ok(handshake) => {
             *refused = None;
             run_link(Arc::clone(core), conn, handshake).await;
+            return true;
         }
+        Err(HandshakeError::Duplicate) => return true,
         // Report a repeated refusal only once.
         Err(HandshakeError::Refused(reason))
             if reason != PeerRefusal::Busy && refused.as_ref() != Some(&reason) =>
@@ -316,6 +323,7 @@ async fn handle_outgoing(
         }
         Err(unmet) => tracing::debug!(peer = ?node, ?unmet, "no link"),
     }
+    false
 }
 
 fn jittered(pause: Duration) -> Duration {

@@ -82,6 +82,8 @@ pub enum RequestKind {
     Segment = byte(34),
     /// An operation for the leader of a path.
     ForwardOperation = byte(35),
+    /// The state of a path, and the turn to judge it.
+    Turn = byte(36),
 }
 
 /// How a single value travels back.

@@ -2,6 +2,8 @@
 //!
 //! [`super::store`] is the node's implementation. The tests of the steps use one that records calls.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use tempfile::NamedTempFile;
 
@@ -48,6 +50,17 @@ pub(super) trait FilesBackend: Send + Sync {
     /// Returns the members that store a volume, one of which leads each key.
     fn hosts(&self, volume: &VolumeName) -> Vec<NodeId>;
 
+    /// Returns whether this node is neither stopping nor far behind the other hosts.
+    fn is_fit_to_lead(&self, volume: &VolumeName) -> bool;
+
+    /// Brings the newest version of a path here from all reachable hosts, or the list of objects.
+    async fn catch_up_as_leader(
+        &self,
+        volume: &VolumeName,
+        subject: FilesSubject<'_>,
+        timeout: Duration,
+    ) -> FilesResult<()>;
+
     /// Asks a member, which may be this node, to lead.
     async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome;
 
@@ -74,7 +87,7 @@ pub(super) trait FilesBackend: Send + Sync {
     ) -> FilesResult<LocateReport>;
 
     /// Judges the conditions, applies the operation and waits for the level. Each change has a body,
-    /// which is empty unless the change has content.
+    /// which is empty unless the change has content. At `leader`, the node first takes the turn.
     async fn write(
         &self,
         grant: &AccessGrant,

@@ -13,6 +13,7 @@ use crate::base::path::VolumePath;
 use crate::control::failure::CommandError;
 use crate::fs::by_path::{PathError, PathRefusal};
 use crate::model::history::HistoryError;
+use crate::services::leaders::LeadError;
 use crate::services::levels::reports::ReplicaReport;
 use crate::services::volumes::large_file_index::LargeFileIndexError;
 use crate::volume::error::VolumeError;
@@ -65,9 +66,9 @@ pub(crate) enum FilesError {
     UploadStalled,
     #[error("the upload broke off: {0}")]
     UploadBroken(String),
-    /// No single node can judge the batch at the level `leader`.
-    #[error("the paths of the batch have different leaders")]
-    SeveralLeaders,
+    /// Another node has, or is judging, a newer version.
+    #[error("the leader has not got the newest version from the other nodes in time")]
+    LeaderBehind,
     /// See [`super::OldLeader`].
     #[error("the leader runs release 0.1.0, which takes only single HTTP requests")]
     LeaderTooOld,
@@ -117,6 +118,16 @@ pub(crate) enum FilesError {
 impl FilesError {
     pub(super) fn failed(error: impl std::fmt::Display) -> Self {
         Self::Node(CommandError::failed(error))
+    }
+}
+
+impl From<LeadError> for FilesError {
+    fn from(error: LeadError) -> Self {
+        match error {
+            LeadError::SteppingDown => Self::NodeGoing("the leader is stopping".into()),
+            LeadError::TimedOut => Self::LeaderBehind,
+            LeadError::Failed(failure) => failure.into(),
+        }
     }
 }
 

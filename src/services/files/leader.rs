@@ -23,7 +23,7 @@ use super::operation::{FilesSubject, PathContents, ReadTarget};
 use super::upload::ReceivedBody;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use crate::base::id::{NodeId, VolumeName};
+use crate::base::id::NodeId;
 use crate::base::path::VolumePath;
 use crate::base::timeouts;
 use crate::network::peers::limit_silence;
@@ -44,24 +44,10 @@ pub(crate) trait OldSenderHandler: Send + Sync {
     ) -> io::Result<()>;
 }
 
-/// Returns the first owner among `members`, on which all subjects must agree.
-fn common_leader(
-    volume: &VolumeName,
-    subjects: &[FilesSubject<'_>],
-    members: &[NodeId],
-) -> FilesResult<Option<NodeId>> {
-    let owners = |it: &FilesSubject<'_>| rank_owners(volume, &it.key(), members.to_vec());
-    let mut leaders = subjects.iter().flat_map(|it| owners(it).into_iter().next());
-    let first = leaders.next();
-    match leaders.all(|other| Some(other) == first) {
-        true => Ok(first),
-        false => Err(FilesError::SeveralLeaders),
-    }
-}
-
 fn leader_timeout(demand: ConsistencyDemand, bodies: &[ReceivedBody]) -> Duration {
     let bytes: u64 = bodies.iter().map(ReceivedBody::size).sum();
-    demand.timeout + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND)
+    // The leader has the client's timeout for itself, and its refusal says more than silence.
+    demand.timeout + timeouts::PROMPT_ANSWER + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND)
 }
 
 fn leader_lost(error: io::Error) -> FilesError {
@@ -133,12 +119,14 @@ impl Files {
             volume: call.volume.clone(),
             path: grant.path.as_bytes().to_vec(),
         };
-        let mut candidates = self.backend.hosts(&call.volume);
-        while let Some(owner) = common_leader(&call.volume, subjects, &candidates)? {
+        // Any node can judge safely, so the first path alone chooses the leader of a batch.
+        let key = subjects.first().map(|it| it.key()).unwrap_or_default();
+        for owner in rank_owners(&call.volume, &key, self.backend.hosts(&call.volume)) {
             match self.backend.offer(owner, &grant).await {
                 ForwardOutcome::LeadsHere => break,
                 ForwardOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
-                ForwardOutcome::AcceptedHttp(stream) => {
+                // Release 0.1.0 knows no batches.
+                ForwardOutcome::AcceptedHttp(stream) if subjects.len() == 1 => {
                     let body = body.map(std::mem::take).unwrap_or_default();
                     call.old_leader = Some(OldLeader {
                         timeout: leader_timeout(call.demand, std::slice::from_ref(&body)),
@@ -147,7 +135,7 @@ impl Files {
                     });
                     return Err(FilesError::LeaderTooOld);
                 }
-                ForwardOutcome::Declined => candidates.retain(|it| *it != owner),
+                ForwardOutcome::AcceptedHttp(_) | ForwardOutcome::Declined => {}
             }
         }
         Ok(None)
@@ -193,6 +181,9 @@ impl Files {
             return Err(io::Error::other("the node is starting"));
         }
         (self.backend.check_write(ConsistencyLevel::Leader)).map_err(io::Error::other)?;
+        if !self.backend.is_fit_to_lead(&grant.volume) {
+            return Err(io::Error::other("the node is stopping, or behind"));
+        }
         // A read-only member must not gain the right to write by vouching for a client.
         let rights = match grant.may_write && self.backend.may_write(sender) {
             true => AccessRights::Write,

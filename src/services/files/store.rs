@@ -5,6 +5,7 @@
 
 use std::io::Write;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tempfile::{NamedTempFile, TempPath};
@@ -24,6 +25,7 @@ use crate::base::path::VolumePath;
 use crate::fs::by_path::{PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
 use crate::services::approval::{ApprovalService, WriteProposal};
 use crate::services::blocking::Blocking;
+use crate::services::leaders::LeaderService;
 use crate::services::levels::LevelService;
 use crate::services::levels::reports::{LocateReport, ReplicaReport};
 use crate::services::levels::wire::ReplicaClaim;
@@ -43,6 +45,7 @@ pub(crate) struct FilesStore {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) levels: Arc<LevelService>,
+    pub(crate) leaders: Arc<LeaderService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) hot_files: HotFileCache,
 }
@@ -190,10 +193,29 @@ impl FilesBackend for Arc<FilesStore> {
         hosts.iter().map(|it| it.node).collect()
     }
 
+    fn is_fit_to_lead(&self, volume: &VolumeName) -> bool {
+        self.leaders.is_fit(volume)
+    }
+
+    async fn catch_up_as_leader(
+        &self,
+        volume: &VolumeName,
+        subject: FilesSubject<'_>,
+        timeout: Duration,
+    ) -> FilesResult<()> {
+        match subject {
+            FilesSubject::Path(path) => self.leaders.catch_up((volume, path), timeout).await?,
+            FilesSubject::Object(_) => drop(self.objects.catch_up_with_catalogs().await),
+        }
+        Ok(())
+    }
+
     async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
         match self.members.peers() {
             Some(peers) if member != self.members.id() => link::offer(peers, member, grant).await,
-            _ if self.check_takes_writes().is_ok() => ForwardOutcome::LeadsHere,
+            _ if self.check_takes_writes().is_ok() && self.is_fit_to_lead(&grant.volume) => {
+                ForwardOutcome::LeadsHere
+            }
             _ => ForwardOutcome::Declined,
         }
     }
@@ -262,9 +284,15 @@ impl FilesBackend for Arc<FilesStore> {
     ) -> FilesResult<WriteReceipt> {
         let done = match operation {
             WriteOperation::Paths(changes) => {
+                let turn = self.leaders.turn_for(volume, &changes, demand).await?;
                 let (grant, volume) = (grant.clone(), volume.clone());
                 let batch = changes.into_iter().zip(bodies).collect();
-                (self.on_disk(move |it| it.commit(&grant, &volume, batch, demand.level))).await?
+                // The commit goes on if the client disconnects, and the turn must last as long.
+                let commit = move |it: &FilesStore| {
+                    let _turn = turn;
+                    it.commit(&grant, &volume, batch, demand.level)
+                };
+                self.on_disk(commit).await?
             }
             WriteOperation::StoreObject(id) => {
                 let body = bodies.pop().unwrap_or_default();

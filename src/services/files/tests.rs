@@ -132,6 +132,22 @@ impl FilesBackend for FakeBackend {
         self.hosts.clone()
     }
 
+    fn is_fit_to_lead(&self, _: &VolumeName) -> bool {
+        !self.is_behind
+    }
+
+    async fn catch_up_as_leader(
+        &self,
+        _: &VolumeName,
+        _: FilesSubject<'_>,
+        _: Duration,
+    ) -> FilesResult<()> {
+        match self.is_behind {
+            true => Err(FilesError::LeaderBehind),
+            false => Ok(()),
+        }
+    }
+
     async fn offer(&self, member: NodeId, grant: &ForwardedGrant) -> ForwardOutcome {
         lock(&self.log).push(format!("offer {}", member.0[0]));
         let (mut near, far) = tokio::io::duplex(64 << 10);
@@ -628,10 +644,21 @@ async fn the_next_owner_leads_if_the_first_takes_no_writes() {
     );
     assert_eq!(call.leader, None);
     let mixed = batch([SENDER, LEADER].map(|it| rename(&led_by(it), "x")));
-    assert_eq!(
-        sender.write(call, mixed, &[]).await,
-        Err(FilesError::SeveralLeaders)
-    );
+    assert!(sender.write(call, mixed, &[]).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_node_that_is_behind_neither_accepts_the_lead_nor_answers_from_its_own_state() {
+    let behind = TestService::new(FakeBackend {
+        is_behind: true,
+        ..Default::default()
+    });
+    let call = &mut call("read", "leader");
+    let status = behind.files.stat(call, path("a"), None).await;
+    assert_eq!(status, Err(FilesError::LeaderBehind));
+    let sender = behind.sender();
+    assert!(sender.files.stat(call, path("a"), None).await.is_ok());
+    assert_eq!(call.leader, None);
 }
 
 #[tokio::test]

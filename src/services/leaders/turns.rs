@@ -1,0 +1,117 @@
+//! Decides whose turn it is to judge a path. Pure.
+//!
+//! A node opens a turn, and judges once every reachable host has granted it. A host refuses while it
+//! judges an overlapping path itself, or has an older turn for one. Tickets come from a logical clock,
+//! so the oldest turn always proceeds. This is the mutual exclusion of Ricart and Agrawala, with
+//! repeated questions in place of deferred answers.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+
+#[cfg(test)]
+mod tests;
+
+/// A member's ticket cannot push the clock beyond this, so the clock never overflows.
+const TICKET_MAX: u64 = u64::MAX / 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TurnPhase {
+    Asking,
+    /// An older turn was granted here since the hosts were asked, so their answers are outdated.
+    Overtaken,
+    Judging,
+}
+
+#[derive(Debug)]
+struct OpenTurn {
+    volume: VolumeName,
+    path: VolumePath,
+    phase: TurnPhase,
+}
+
+/// The open turns of one node, by their tickets. They do not exclude each other, because the
+/// volume's worker judges one write at a time.
+#[derive(Debug, Default)]
+pub(super) struct TurnTable {
+    clock: u64,
+    open: BTreeMap<u64, OpenTurn>,
+}
+
+impl TurnTable {
+    /// Opens a turn for a path and everything below it. Returns the ticket.
+    pub(super) fn open(&mut self, volume: VolumeName, path: VolumePath) -> u64 {
+        let phase = TurnPhase::Asking;
+        self.clock += 1;
+        self.open.insert(
+            self.clock,
+            OpenTurn {
+                volume,
+                path,
+                phase,
+            },
+        );
+        self.clock
+    }
+
+    /// Must precede each round of questions.
+    pub(super) fn begin_asking(&mut self, ticket: u64) {
+        self.open
+            .entry(ticket)
+            .and_modify(|it| it.phase = TurnPhase::Asking);
+    }
+
+    /// Returns whether the grants of the last round still hold. If so, they hold until the turn closes.
+    pub(super) fn begin_judging(&mut self, ticket: u64) -> bool {
+        let turn = self.open.get_mut(&ticket);
+        let turn = turn.filter(|it| it.phase == TurnPhase::Asking);
+        turn.map(|it| it.phase = TurnPhase::Judging).is_some()
+    }
+
+    pub(super) fn close(&mut self, ticket: u64) {
+        self.open.remove(&ticket);
+    }
+
+    pub(super) fn is_judging(&self) -> bool {
+        self.open.values().any(|it| it.phase == TurnPhase::Judging)
+    }
+
+    /// Returns whether this node, `own`, grants the turn that another node has with a ticket.
+    pub(super) fn grant(
+        &mut self,
+        own: NodeId,
+        theirs: (u64, NodeId),
+        (volume, path): (&VolumeName, &VolumePath),
+    ) -> bool {
+        self.clock = self.clock.max(theirs.0.min(TICKET_MAX));
+        let overlaps = |it: &OpenTurn| {
+            it.volume == *volume && (it.path.starts_with(path) || path.starts_with(&it.path))
+        };
+        let rivals: Vec<_> = self.open.iter_mut().filter(|it| overlaps(it.1)).collect();
+        let is_granted = (rivals.iter())
+            .all(|(ticket, turn)| turn.phase != TurnPhase::Judging && theirs < (**ticket, own));
+        for (_, turn) in rivals.into_iter().filter(|_| is_granted) {
+            turn.phase = TurnPhase::Overtaken;
+        }
+        is_granted
+    }
+}
+
+/// Returns the deepest path at or above all `paths`.
+pub(super) fn common_ancestor<'a>(paths: impl IntoIterator<Item = &'a VolumePath>) -> VolumePath {
+    let shared = paths
+        .into_iter()
+        .map(VolumePath::names)
+        .reduce(|mut shared, names| {
+            shared.truncate(
+                shared
+                    .iter()
+                    .zip(&names)
+                    .take_while(|(a, b)| a == b)
+                    .count(),
+            );
+            shared
+        });
+    VolumePath::from_names(&shared.unwrap_or_default())
+}
