@@ -3,6 +3,7 @@
 mod gateway;
 mod ignored;
 mod large_files;
+mod late_rules;
 mod submodules;
 mod text;
 

@@ -442,6 +442,7 @@ impl VolumeWiring for Services {
             LARGE_FILE_THRESHOLD,
             start,
         )?;
+        self.volumes.connect_export(&volume, self.runtime.clone());
         let read_failed = self.scrub.packs.read_failed.clone();
         volume
             .repo()

@@ -10,21 +10,25 @@ mod generated;
 
 mod import;
 mod index;
+mod leaks;
 mod listing;
 pub(super) mod reachable;
 mod rules;
 mod text;
 mod tree;
+mod unpublished;
 mod visibility;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
 pub use self::filter::CloneFilter;
 pub(super) use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;
+pub(super) use self::unpublished::LeakVerdict;
+pub use self::unpublished::ServedCommits;
 use super::store::VolumeStore;
 use super::view::{HeadInfo, View};
 use super::{VolumeResult, chain};
@@ -44,6 +48,10 @@ use crate::storage::git::repo::BareRepo;
 const REFRESH_MESSAGE: &str = "Apply .gitignore/.gitattributes to all files\n";
 /// Names a content commit that becomes a second parent of the exported refresh commit.
 const KEEPS_TRAILER: &str = "\nKeeps: ";
+/// The message of a commit that changes no file, up to the id of the commit that it exports as.
+const REPLACEMENT_MESSAGE: &str = "Apply .gitignore to unpublished/served commits\n\nExports-As: ";
+/// The message of an exported merge that brings back a served commit after its replacement.
+const KEEP_SERVED_MESSAGE: &str = "Merge commits that a clone/server has already\n";
 const INDEX_FILE: &str = "exports";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
@@ -62,6 +70,7 @@ pub struct HistoryExport {
     visible: Mutex<ReachableObjects>,
     /// Objects reachable from the heads.
     recorded: Mutex<ReachableObjects>,
+    served_elsewhere: OnceLock<Arc<dyn ServedCommits>>,
 }
 
 impl HistoryExport {
@@ -73,6 +82,7 @@ impl HistoryExport {
             last_fresh: Mutex::default(),
             visible: Mutex::default(),
             recorded: Mutex::default(),
+            served_elsewhere: OnceLock::new(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! slow part on the caller's thread, and then hands the rest to the worker.
 
 use super::error::VolumeError;
+use super::publish::PublishOutcome;
 use super::push::ReceiverSession;
 use super::worker::{VolumeWorker, reply_to};
 use super::writer::CommitWriter;
@@ -25,8 +26,9 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
-        self.export.catch_up()?;
-        self.run_on_worker(|worker| worker.publish_main())?
+        Ok(self
+            .publish_with(|worker, served| worker.publish_main(served))?
+            .0)
     }
 
     /// Like [`Volume::publish_main`], but makes no commit. Returns whether git clients now get
@@ -35,8 +37,24 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn publish_without_commit(&self) -> VolumeResult<bool> {
-        self.export.catch_up()?;
-        Ok(self.run_on_worker(|w| w.publish_without_commit())??.1)
+        Ok(self
+            .publish_with(|worker, served| worker.publish_without_commit(served))?
+            .1)
+    }
+
+    /// Runs `attempt` on the worker, and once more with the members' answer if it asks for one.
+    fn publish_with(
+        &self,
+        attempt: fn(&mut VolumeWorker<'_>, Option<&[Oid]>) -> VolumeResult<PublishOutcome>,
+    ) -> VolumeResult<(Option<Oid>, bool)> {
+        let mut served: Option<Vec<Oid>> = None;
+        loop {
+            self.export.catch_up()?;
+            match self.run_on_worker(move |worker| attempt(worker, served.as_deref()))?? {
+                PublishOutcome::Shown(commit, is_final) => return Ok((commit, is_final)),
+                PublishOutcome::AskMembers(ids) => served = Some(self.export.ask_members(&ids)),
+            }
+        }
     }
 
     /// Reveals the files whose `.gitignore` pattern was removed, as a fetch does.
@@ -110,6 +128,8 @@ impl Volume {
     /// If the store or the journal fails. The inner error explains why the branch is unsuitable.
     pub fn set_default_branch(&self, branch: &str) -> VolumeResult<RefVerdict> {
         let branch = branch.to_owned();
+        // The history of the previous default becomes visible, so it must leak no ignored file.
+        self.publish_main()?;
         let verdict = self.run_on_worker(move |worker| {
             let verdict = worker.push_session().switch_default(&branch)?;
             worker.promote_lfs_pointers().map(|()| verdict)
@@ -126,7 +146,16 @@ impl Volume {
         if !self.pushes.load_history_of(commit)? {
             return Ok(UpstreamRelation::Unknown);
         }
-        self.run_on_worker(move |worker| worker.push_session().relation_to(commit))?
+        self.run_on_worker(move |worker| {
+            let relation = worker.push_session().relation_to(commit)?;
+            if !matches!(relation, UpstreamRelation::Ahead(_)) || !worker.may_commit() {
+                return Ok(relation);
+            }
+            // An absent member may have sent the commit before this node replaced it.
+            let volume = worker.volume;
+            volume.export.keep_served(worker, commit)?;
+            worker.push_session().relation_to(commit)
+        })?
     }
 
     /// Returns whether the default branch has the commit `seen`, which a server's branch had before

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::VolumeResult;
 use super::error::VolumeError;
+use super::export::LeakVerdict;
 use super::view::View;
 use super::worker::VolumeWorker;
 use super::writer::CommitWriter;
@@ -19,31 +20,53 @@ use crate::storage::git::objects::ObjectStore;
 /// Minimum interval between checkpoint commits created for git clients.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The outcome of an attempt to publish the view.
+pub(super) enum PublishOutcome {
+    /// The published commit, and whether the commit is the final form of the view.
+    Shown(Option<Oid>, bool),
+    /// The next attempt needs to know which of these commits other members have served.
+    AskMembers(Vec<Oid>),
+}
+
 impl VolumeWorker<'_> {
-    /// See [`super::Volume::publish_main`].
-    pub(super) fn publish_main(&mut self) -> VolumeResult<Option<Oid>> {
+    /// See [`super::Volume::publish_main`]. `served` is the answer of the other members.
+    pub(super) fn publish_main(&mut self, served: Option<&[Oid]>) -> VolumeResult<PublishOutcome> {
         if !self.may_commit() {
-            return self.publish_without_commit().map(|(commit, _)| commit);
+            return self.publish_without_commit(served);
         }
         self.commit(false)?;
         self.push_session().prepare_fetch()?;
         let v = self.volume;
         let view = v.view();
         let Some(commit) = view.commit else {
-            return Ok(None);
+            return Ok(PublishOutcome::Shown(None, true));
         };
         if !v.repo().has(&commit)? {
             let recent = (self.last_checkpoint).is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL);
             if recent && let Some(last) = v.store.shown_commit(&view)? {
-                return Ok(Some(last));
+                return Ok(PublishOutcome::Shown(Some(last), false));
             }
             self.checkpoint(&view)?;
             self.last_checkpoint = Some(Instant::now());
         }
-        let commit = v.export.commit(self.refresh_export(commit)?)?;
+        let mut content = self.refresh_export(commit)?;
+        if let Some(shown) = v.store.shown_commit(&view)? {
+            v.export.keep_served(self, shown)?;
+            content = v.view().commit.unwrap_or(content);
+        }
+        let (mut commit, view) = (v.export.commit(content)?, v.view());
+        let stage = view.new_stage();
+        match v.export.judge_leaks((&view, &stage), commit, served)? {
+            LeakVerdict::Clean => {}
+            LeakVerdict::AskMembers(commits) => return Ok(PublishOutcome::AskMembers(commits)),
+            LeakVerdict::Replace(replacement) => {
+                v.export.replace(self, (&view, &stage), replacement)?;
+                commit = v.export.commit(v.view().commit.unwrap_or(content))?;
+            }
+        }
         self.flush_held()?;
         v.ref_files.write_default(&view, commit)?;
-        Ok(Some(commit))
+        Ok(PublishOutcome::Shown(Some(commit), true))
     }
 
     /// Adds a refresh commit if the export of the view's commit does not follow the folder's
@@ -61,8 +84,11 @@ impl VolumeWorker<'_> {
         Ok(refresh)
     }
 
-    /// Returns the published commit, and whether the commit is the final form of the view.
-    pub(super) fn publish_without_commit(&mut self) -> VolumeResult<(Option<Oid>, bool)> {
+    /// See [`super::Volume::publish_without_commit`].
+    pub(super) fn publish_without_commit(
+        &mut self,
+        served: Option<&[Oid]>,
+    ) -> VolumeResult<PublishOutcome> {
         let (volume, view) = (self.volume, self.volume.view());
         let shown = || volume.store.shown_commit(&view);
         let prepared = self.push_session().prepare_fetch();
@@ -71,12 +97,12 @@ impl VolumeWorker<'_> {
             Err(VolumeError::ReadOnly) => {
                 self.flush_held()?;
                 volume.ref_files.update(&view);
-                return Ok((shown()?, false));
+                return Ok(PublishOutcome::Shown(shown()?, false));
             }
             other => other?,
         }
         let Some(content) = view.commit else {
-            return Ok((None, true));
+            return Ok(PublishOutcome::Shown(None, true));
         };
         let (commit, is_final) = if volume.repo().has(&content)? {
             let is_final = volume.export.refresh_message(&view, content)?.is_none();
@@ -85,10 +111,16 @@ impl VolumeWorker<'_> {
             (self.newest_head_after(&view, shown()?)?, false)
         };
         if let Some(commit) = commit {
+            let stage = view.new_stage();
+            match volume.export.judge_leaks((&view, &stage), commit, served)? {
+                LeakVerdict::Clean => {}
+                LeakVerdict::AskMembers(commits) => return Ok(PublishOutcome::AskMembers(commits)),
+                LeakVerdict::Replace(_) => return Ok(PublishOutcome::Shown(shown()?, false)),
+            }
             self.flush_held()?;
             volume.ref_files.write_default(&view, commit)?;
         }
-        Ok((shown()?, is_final))
+        Ok(PublishOutcome::Shown(shown()?, is_final))
     }
 
     /// Returns the exported commit of the newest head that contains `shown`. Every later view

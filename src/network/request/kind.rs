@@ -44,6 +44,8 @@ pub enum RequestKind {
     Forward = byte(9),
     /// The commit that a read-only member needs for its git clients.
     Publish = byte(10),
+    /// Which of some commits the member has served to git clients.
+    ServedCommits = byte(48),
     /// Consent to the deletion of expired content.
     Consent = byte(11),
     /// A page of the claims on copies.

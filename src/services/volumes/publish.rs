@@ -3,14 +3,15 @@
 //! These checks only give clear errors. The other members enforce the restriction: they accept no
 //! head, setting or membership statement that a read-only member signs.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use super::VolumeService;
-use crate::base::id::{NodeId, VolumeName};
+use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
@@ -19,7 +20,7 @@ use crate::network::request::{
     LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestError, RequestKind, RequestTable,
 };
 use crate::services::blocking::Blocking;
-use crate::volume::Volume;
+use crate::volume::{ServedCommits, Volume};
 
 /// The number of members that are asked in turn.
 const PUBLISHERS_MAX: usize = 3;
@@ -39,7 +40,75 @@ impl PeerRequest for PublishRequest {
     const SERVED_MAX: usize = 8;
 }
 
+/// Asks a member which of some exported commits its git clients may have.
+#[derive(Debug, Serialize, Deserialize)]
+struct ServedCommitsRequest(VolumeName, Vec<[u8; 20]>);
+
+impl ServedCommitsRequest {
+    const COMMITS_MAX: usize = 50_000;
+}
+
+impl PeerRequest for ServedCommitsRequest {
+    type Answer = Vec<[u8; 20]>;
+    const KIND: RequestKind = RequestKind::ServedCommits;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::INQUIRY;
+    const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
+    const SERVED_MAX: usize = 8;
+}
+
+fn encode_commits(commits: &[Oid]) -> Vec<[u8; 20]> {
+    let ids = commits.iter();
+    ids.filter_map(|id| id.as_slice().try_into().ok()).collect()
+}
+
+/// Asks the connected members that store a volume what they have served of it.
+#[derive(Debug)]
+struct ServedCommitsSurvey {
+    volumes: Weak<VolumeService>,
+    volume: VolumeName,
+    runtime: Handle,
+}
+
+impl ServedCommits for ServedCommitsSurvey {
+    fn among(&self, commits: &[Oid]) -> Vec<Oid> {
+        let Some(node) = self.volumes.upgrade() else {
+            return Vec::new();
+        };
+        let peers = node.members.peers().map(|it| it.connected());
+        let peers = peers.into_iter().flatten().map(|(peer, _)| peer);
+        let hosts = peers.filter(|peer| node.roles.hosts_volume(*peer, &self.volume));
+        let mut served = Vec::new();
+        let asked = &commits[commits
+            .len()
+            .saturating_sub(ServedCommitsRequest::COMMITS_MAX)..];
+        let request = ServedCommitsRequest(self.volume.clone(), encode_commits(asked));
+        let calls = hosts.map(|peer| node.members.call(peer, &request));
+        for answer in self.runtime.block_on(futures::future::join_all(calls)) {
+            match answer {
+                Ok(ids) => served.extend(ids.into_iter().map(Oid::from)),
+                // An absent member brings its served commits back into the history later.
+                Err(RequestError::Unreachable | RequestError::Silent) => {}
+                // An earlier release may have served anything, and knows no replacements.
+                Err(RequestError::Refused | RequestError::Malformed) => return commits.to_vec(),
+            }
+        }
+        served
+    }
+}
+
 impl VolumeService {
+    /// Lets a volume ask the other members which commits their git clients have.
+    pub(crate) fn connect_export(self: &Arc<Self>, volume: &Volume, runtime: Handle) {
+        volume
+            .export()
+            .set_served_commits(Arc::new(ServedCommitsSurvey {
+                volumes: Arc::downgrade(self),
+                volume: volume.name().clone(),
+                runtime,
+            }));
+    }
+
     /// Points the default branch at the view, for a git client. A read-only member gets the commit
     /// that this may need from a writing member, or else serves the newest commit that it has.
     pub(crate) async fn publish_main(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
@@ -84,6 +153,17 @@ impl VolumeService {
     }
 
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(
+            self,
+            |this, _, ServedCommitsRequest(name, ids)| async move {
+                let Some(volume) = this.get(&name) else {
+                    return Ok(Vec::new());
+                };
+                let commits = ids.into_iter().map(Oid::from).collect();
+                this.blocking(move |_| Ok(encode_commits(&volume.export().served_among(commits)?)))
+                    .await
+            },
+        );
         table.serve(self, |this, _, PublishRequest(name)| async move {
             let volume = this
                 .get(&name)
@@ -100,6 +180,13 @@ mod tests {
     use super::*;
     use crate::base::id::BranchId;
     use crate::network::request::{assert_answer_bytes, assert_request_bytes};
+
+    #[test]
+    fn the_question_for_served_commits_keeps_its_bytes() {
+        let request = ServedCommitsRequest("cell".parse().unwrap(), vec![[7; 20]]);
+        assert_request_bytes(&request, &[b"\x30\x04cell\x01", &[7; 20]]);
+        assert_answer_bytes::<ServedCommitsRequest>(vec![[7; 20]], &[b"\x01", &[7; 20]]);
+    }
 
     #[test]
     fn released_requests_keep_their_bytes() {

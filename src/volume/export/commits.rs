@@ -2,14 +2,14 @@
 //!
 //! Invariants: the result depends only on the commit, its history and its records, so all nodes
 //! compute the same ids. If one folder commit descends from another, its exported form descends
-//! from the other's exported form or equals it.
+//! from the other's exported form or equals it, unless a replacement commit lies between them.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
-use super::{KEEPS_TRAILER, REFRESH_MESSAGE, read_pointer};
+use super::{KEEPS_TRAILER, REFRESH_MESSAGE, REPLACEMENT_MESSAGE, read_pointer};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
@@ -27,7 +27,7 @@ use crate::volume::ancestry::RecordFinder;
 use crate::volume::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
-const REWRITTEN: &[u8] = b"done";
+pub(super) const REWRITTEN: &[u8] = b"done";
 /// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
 const FIRST_RULES: &[u8] = b"1";
 
@@ -48,6 +48,8 @@ pub(super) struct ExportInput {
     /// Its parents, and the commits that it replaces if it applies a forced push. These must be
     /// in the index before the commit is exported.
     pub(super) predecessors: Vec<Oid>,
+    /// The exported form that a replacement commit names, and its record carries.
+    replacement: Option<Oid>,
 }
 
 /// The export's state for one volume.
@@ -71,13 +73,14 @@ impl CommitExporter {
     pub(super) fn read(&mut self, from: ExportSource<'_>, id: Oid) -> RecordResult<ExportInput> {
         let objects = from.src.objs;
         let commit = git_commit::read(objects, &id)?;
-        let (mut state, mut predecessors) = (None, Vec::new());
+        let (mut state, mut predecessors, mut replacement) = (None, Vec::new(), None);
         if is_folder_commit(&commit) {
             predecessors.clone_from(&commit.parents);
             if let Some(dot) = dot_of(&commit)
                 && let Some(record) = self.find_record(from, (dot, id))?
             {
                 state = Some(record.state);
+                replacement = named_replacement(&commit).filter(|id| record.tips.contains(id));
                 for head in &record.frontier {
                     let content = commit::decode(objects, head)?.head.content;
                     predecessors.extend(content.filter(|c| *c != id && !predecessors.contains(c)));
@@ -89,6 +92,7 @@ impl CommitExporter {
             commit,
             state,
             predecessors,
+            replacement,
         })
     }
 
@@ -138,6 +142,13 @@ impl CommitExporter {
         {
             return unchanged(ExportStatus::Legacy);
         }
+        if let Some(id) = input.replacement {
+            let status = match was_withholding {
+                true => ExportStatus::Withholding,
+                false => ExportStatus::Current,
+            };
+            return Ok(ExportedCommit { id, status });
+        }
         let is_refresh = commit.message.starts_with(REFRESH_MESSAGE.as_bytes());
         let (tree, findings) = self.export_tree(from, input, is_refresh)?;
         let status = match findings.needs_refresh || (was_withholding && !is_refresh) {
@@ -170,6 +181,7 @@ impl CommitExporter {
             commit,
             state: Some(state),
             predecessors: vec![id],
+            replacement: None,
         };
         Ok(self.export_tree(from, &input, true)?.0 != input.commit.tree)
     }
@@ -243,12 +255,31 @@ impl CommitExporter {
 }
 
 /// Whether a node made the commit. `git commit --amend` copies the headers but not the committer.
-fn is_folder_commit(commit: &GitCommit) -> bool {
+pub(super) fn is_made_by_node(commit: &GitCommit) -> bool {
     use gix::bstr::ByteSlice;
     let committed_by = |address: &str| commit.committer.contains_str(address);
-    let is_ours = (dot_of(commit).is_some() && committed_by("@cellfs>"))
-        || (commit.header(MERGE_HEADER).is_some() && committed_by(git_commit::EMAIL));
-    is_ours && commit.header(EXPORT_HEADER) != Some(REWRITTEN)
+    (dot_of(commit).is_some() && committed_by("@cellfs>"))
+        || (commit.header(MERGE_HEADER).is_some() && committed_by(git_commit::EMAIL))
+}
+
+/// Whether the export applies to the commit: a node made it, and it is no rewritten copy.
+pub(super) fn is_folder_commit(commit: &GitCommit) -> bool {
+    is_made_by_node(commit) && commit.header(EXPORT_HEADER) != Some(REWRITTEN)
+}
+
+/// Whether an exported commit may get another id, as long as nobody is known to have it.
+pub(super) fn may_be_replaced(commit: &GitCommit) -> bool {
+    let has_current_rules = (commit.header(EXPORT_HEADER)).is_some_and(|it| it != FIRST_RULES);
+    is_made_by_node(commit)
+        && (has_current_rules || commit.header(MERGE_HEADER).is_some())
+        && kept_commit(commit).is_none()
+}
+
+fn named_replacement(commit: &GitCommit) -> Option<Oid> {
+    let hex = commit
+        .message
+        .strip_prefix(REPLACEMENT_MESSAGE.as_bytes())?;
+    Oid::from_hex(hex.trim_ascii_end()).ok()
 }
 
 /// Returns the ancestor that a refresh commit keeps in the exported history unchanged.
@@ -259,7 +290,7 @@ fn kept_commit(commit: &GitCommit) -> Option<Oid> {
 }
 
 /// Writes a commit with another tree and other parents, unless clients would see no change.
-fn rewrite(
+pub(super) fn rewrite(
     objects: &dyn ObjectStore,
     original: &GitCommit,
     tree: Oid,

@@ -12,7 +12,7 @@ use crate::model::record::removal::ExportSeed;
 use crate::storage::git::objects::ObjectStore;
 
 /// Changes with the rules: an earlier release may have exported later commits by its own rules.
-const MAGIC: [u8; 8] = *b"cellfsX2";
+const MAGIC: [u8; 8] = *b"cellfsX3";
 
 type IndexRecord = [u8; 41];
 

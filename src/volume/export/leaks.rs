@@ -1,0 +1,405 @@
+//! Removes from exported commits the files that were committed before their `.gitignore` pattern.
+//!
+//! The functions are pure, and visit changed directories only. They never change the newest tree.
+//! The walks keep their own stacks because trees can be thousands of levels deep.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::commits::rewrite;
+use super::generated;
+use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
+use super::rules::DirectoryRules;
+use super::tree::ExportFindings;
+use crate::base::id::Oid;
+use crate::model::record::commit_graph::CommitGraph;
+use crate::model::record::{RecordResult, git_commit};
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+
+/// The number of random characters at the end of the names of rsync's temporary files.
+const RANDOM_SUFFIX_LEN: usize = 6;
+
+/// The names from the root down to a directory.
+type DirectoryPath = Vec<Vec<u8>>;
+
+/// A version of a file that a commit has and none of its parents.
+struct AddedFile {
+    name: Vec<u8>,
+    blob: Oid,
+    commit: Oid,
+}
+
+/// What a range of commits does to one directory.
+#[derive(Default)]
+struct DirectoryChanges {
+    added: Vec<AddedFile>,
+    /// The latest tree of the directory that has a `.gitignore`.
+    last_with_rules: Option<Oid>,
+}
+
+/// A directory of the newest commit, which may lack the directory.
+struct NewestDirectory {
+    path: DirectoryPath,
+    content: Option<Oid>,
+    exported: Option<Oid>,
+    rules: DirectoryRules,
+}
+
+/// The versions of files that the newest rules ignore, in commits whose own rules do not.
+#[derive(Default)]
+pub(super) struct LeakedFiles {
+    /// Names and blobs by directory. Every directory above such a file has an entry too.
+    files: HashMap<DirectoryPath, HashSet<(Vec<u8>, Oid)>>,
+    /// The commits that add such a version.
+    adding_commits: HashSet<Oid>,
+    /// Each tree without those files, and the number of files that it has lost.
+    cleaned: HashMap<(DirectoryPath, Oid), (Oid, usize)>,
+}
+
+impl LeakedFiles {
+    /// Examines exported `commits`, children first, by the rules of the content tree `content`,
+    /// which exports as the tree `exported`.
+    pub(super) fn find(
+        objects: &dyn ObjectStore,
+        commits: &[Oid],
+        content: Oid,
+        exported: Oid,
+    ) -> RecordResult<Self> {
+        let changes = read_changes(objects, commits)?;
+        let mut children: HashMap<&[Vec<u8>], Vec<&Vec<u8>>> = HashMap::new();
+        for (name, parent) in changes.keys().filter_map(|path| path.split_last()) {
+            children.entry(parent).or_default().push(name);
+        }
+        let mut leaks = Self::default();
+        let mut stack = vec![NewestDirectory {
+            path: Vec::new(),
+            content: Some(content),
+            exported: Some(exported),
+            rules: DirectoryRules::default(),
+        }];
+        while let Some(mut dir) = stack.pop() {
+            let Some(changed) = changes.get(&dir.path) else {
+                continue;
+            };
+            // A directory that was renamed or removed meanwhile is judged by its last rules.
+            let content = listing::read(objects, dir.content.or(changed.last_with_rules))?;
+            let exported = listing::read(objects, dir.exported)?;
+            dir.rules.load(objects, &content)?;
+            let ignored = select_ignored(objects, &changed.added, &dir.rules, &content, &exported)?;
+            for files in ignored.chunk_by(|a, b| a.commit == b.commit) {
+                // A file that is exported against its commit's own rules is tracked.
+                let own = read_rules(objects, files[0].commit, &dir.path)?;
+                for file in files.iter().filter(|it| !own.ignores(&it.name, false)) {
+                    leaks.insert(&dir.path, file);
+                }
+            }
+            for name in children.get(dir.path.as_slice()).into_iter().flatten() {
+                stack.push(NewestDirectory {
+                    path: join(&dir.path, name),
+                    content: dir.content.and(listing::subtree(&content, name)),
+                    exported: listing::subtree(&exported, name),
+                    rules: dir.rules.enter(name),
+                });
+            }
+        }
+        Ok(leaks)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    fn insert(&mut self, path: &[Vec<u8>], file: &AddedFile) {
+        if !self.files.contains_key(path) {
+            for depth in 0..path.len() {
+                self.files.entry(path[..depth].to_vec()).or_default();
+            }
+        }
+        let files = self.files.entry(path.to_vec()).or_default();
+        files.insert((file.name.clone(), file.blob));
+        self.adding_commits.insert(file.commit);
+    }
+
+    /// Writes copies of `commits`, children first, without the files. Returns the copy of `tip`.
+    pub(super) fn remove_from(
+        mut self,
+        graph: CommitGraph<'_>,
+        commits: &[Oid],
+        tip: Oid,
+    ) -> RecordResult<Oid> {
+        let mut copies: HashMap<Oid, (Oid, usize)> = HashMap::new();
+        for id in commits.iter().rev() {
+            let commit = git_commit::read(graph.objs, id)?;
+            let (tree, removed) = self.clean_tree(graph.objs, commit.tree)?;
+            let copy_of = |id: &Oid| copies.get(id).copied().unwrap_or((*id, 0));
+            if removed == 0 && commit.parents.iter().all(|it| copy_of(it).0 == *it) {
+                continue;
+            }
+            // The message of a commit that adds, changes or deletes such a file has its name.
+            let findings = ExportFindings {
+                needs_refresh: false,
+                hidden_changed: self.adding_commits.contains(id)
+                    || commit.parents.iter().any(|it| copy_of(it).1 > removed),
+            };
+            let parents: BTreeSet<Oid> = commit.parents.iter().map(|it| copy_of(it).0).collect();
+            let mut parents = Vec::from_iter(parents);
+            if parents.len() > 1 {
+                parents = graph.independent(&parents)?;
+            }
+            let copy = rewrite(graph.objs, &commit, tree, parents, &findings)?;
+            copies.insert(*id, (copy, removed));
+        }
+        Ok(copies.get(&tip).map_or(tip, |copy| copy.0))
+    }
+
+    /// Returns a root tree without the files, and the number of files that it has lost.
+    fn clean_tree(&mut self, objects: &dyn ObjectStore, root: Oid) -> RecordResult<(Oid, usize)> {
+        let mut stack = vec![(DirectoryPath::new(), root)];
+        let mut result = (root, 0);
+        while let Some((path, tree)) = stack.pop() {
+            let mut entries = listing::read(objects, Some(tree))?;
+            let subtrees = entries.iter().filter(|(_, entry)| entry.is_tree());
+            let (done, missing): (Vec<_>, Vec<_>) = subtrees
+                .map(|(name, entry)| (join(&path, name), entry.id))
+                .filter(|(path, _)| self.files.contains_key(path))
+                .partition(|key| self.cleaned.contains_key(key));
+            if !missing.is_empty() {
+                stack.push((path, tree));
+                stack.extend(missing);
+                continue;
+            }
+            let mut removed = self.remove_files(objects, &path, &mut entries)?;
+            for key in &done {
+                let ((id, count), name) = (self.cleaned[key], &key.0[path.len()]);
+                removed += count;
+                if id.is_empty_tree() {
+                    entries.remove(name);
+                } else {
+                    entries.insert(name.clone(), ListedObject::tree(id));
+                }
+            }
+            result = match removed {
+                0 => (tree, 0),
+                _ => (listing::write(objects, entries)?, removed),
+            };
+            self.cleaned.insert((path, tree), result);
+        }
+        Ok(result)
+    }
+
+    /// Removes the files of one directory with their generated lines, and counts the files.
+    fn remove_files(
+        &self,
+        objects: &dyn ObjectStore,
+        path: &[Vec<u8>],
+        entries: &mut TreeListing,
+    ) -> RecordResult<usize> {
+        let Some(files) = self.files.get(path).filter(|it| !it.is_empty()) else {
+            return Ok(0);
+        };
+        let mut patterns = HashSet::new();
+        entries.retain(|name, entry| {
+            let is_leak = files.contains(&(name.clone(), entry.id));
+            patterns.extend(is_leak.then(|| generated::pattern(name)));
+            !is_leak
+        });
+        let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
+        let (text, mut lines) = generated::split(&attributes);
+        let count = lines.len();
+        lines.retain(|pattern, _| !patterns.contains(pattern));
+        if lines.len() < count
+            && let Some(entry) = entries.remove(ATTRIBUTES_FILE)
+            && !(text.is_empty() && lines.is_empty())
+        {
+            let id = objects.put(ObjectKind::Blob, generated::append(text, &lines))?;
+            entries.insert(ATTRIBUTES_FILE.to_vec(), ListedObject { id, ..entry });
+        }
+        Ok(patterns.len())
+    }
+}
+
+fn join(path: &[Vec<u8>], name: &[u8]) -> DirectoryPath {
+    path.iter().cloned().chain([name.to_vec()]).collect()
+}
+
+/// Compares each of `commits`, children first, with its parents.
+fn read_changes(
+    objects: &dyn ObjectStore,
+    commits: &[Oid],
+) -> RecordResult<HashMap<DirectoryPath, DirectoryChanges>> {
+    let mut changes: HashMap<DirectoryPath, DirectoryChanges> = HashMap::new();
+    for id in commits.iter().rev() {
+        let commit = git_commit::read(objects, id)?;
+        let mut trees = Vec::new();
+        for parent in &commit.parents {
+            trees.push(git_commit::read(objects, parent)?.tree);
+        }
+        let mut stack = vec![(DirectoryPath::new(), commit.tree, trees)];
+        while let Some((path, tree, trees)) = stack.pop() {
+            let parents = trees.into_iter().map(|it| listing::read(objects, Some(it)));
+            let parents = parents.collect::<RecordResult<Vec<_>>>()?;
+            let changed = changes.entry(path.clone()).or_default();
+            for (name, entry) in listing::read(objects, Some(tree))? {
+                if name == IGNORE_FILE {
+                    changed.last_with_rules = Some(tree);
+                }
+                if entry.is_submodule() || parents.iter().any(|it| it.get(&name) == Some(&entry)) {
+                    continue;
+                }
+                if entry.is_tree() {
+                    let trees = parents.iter().filter_map(|it| listing::subtree(it, &name));
+                    stack.push((join(&path, &name), entry.id, trees.collect()));
+                } else {
+                    let (blob, commit) = (entry.id, *id);
+                    changed.added.push(AddedFile { name, blob, commit });
+                }
+            }
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns those of a directory's `added` files that clones now lack because of the rules.
+fn select_ignored<'a>(
+    objects: &dyn ObjectStore,
+    added: &'a [AddedFile],
+    rules: &DirectoryRules,
+    content: &TreeListing,
+    exported: &TreeListing,
+) -> RecordResult<Vec<&'a AddedFile>> {
+    let is_absent = |name: &[u8]| exported.get(name).is_none_or(ListedObject::is_tree);
+    let is_hidden = |name: &[u8]| is_absent(name) && rules.ignores(name, false);
+    let absent = added.iter().filter(|file| is_absent(&file.name));
+    let (mut selected, others): (Vec<_>, Vec<_>) = absent.partition(|file| is_hidden(&file.name));
+    if others.is_empty() {
+        return Ok(selected);
+    }
+    // Many programs write a file under a temporary name, which no pattern matches.
+    let hidden = content.iter().filter(|(name, _)| is_hidden(name));
+    let hidden = hidden.map(|(_, entry)| entry.id);
+    let blobs: HashSet<Oid> = hidden.chain(selected.iter().map(|it| it.blob)).collect();
+    for file in others {
+        let is_copy =
+            blobs.contains(&file.blob) && !objects.get(&file.blob, ObjectKind::Blob)?.is_empty();
+        if is_copy || final_names(&file.name).into_iter().flatten().any(is_hidden) {
+            selected.push(file);
+        }
+    }
+    Ok(selected)
+}
+
+/// Returns the names that rsync may give to its temporary file `.NAME.XXXXXX`.
+fn final_names(name: &[u8]) -> Option<[&[u8]; 2]> {
+    let (stem, random) = name.split_last_chunk::<RANDOM_SUFFIX_LEN>()?;
+    let dotted = stem.strip_suffix(b".")?;
+    let plain = dotted.strip_prefix(b".").filter(|it| !it.is_empty())?;
+    (random.iter().all(u8::is_ascii_alphanumeric)).then_some([plain, dotted])
+}
+
+/// Returns the rules of a directory in a commit.
+fn read_rules(
+    objects: &dyn ObjectStore,
+    commit: Oid,
+    path: &[Vec<u8>],
+) -> RecordResult<DirectoryRules> {
+    let root = git_commit::read(objects, &commit)?.tree;
+    let (mut entries, mut rules) = (
+        listing::read(objects, Some(root))?,
+        DirectoryRules::default(),
+    );
+    rules.load(objects, &entries)?;
+    for name in path {
+        entries = listing::read(objects, listing::subtree(&entries, name))?;
+        rules = rules.enter(name);
+        rules.load(objects, &entries)?;
+    }
+    Ok(rules)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::record::commit_graph::GraphCache;
+    use crate::model::record::git_commit::GitCommit;
+    use crate::model::record::git_tree::FILE;
+    use crate::storage::git::objects::MemoryStore;
+
+    /// Writes a tree from words of the form `PATH=CONTENT`.
+    fn tree(objects: &MemoryStore, files: &str) -> Oid {
+        let (mut entries, mut below) = (TreeListing::new(), HashMap::<&str, String>::new());
+        for file in files.split_whitespace() {
+            if let Some((dir, rest)) = file.split_once('/') {
+                below.entry(dir).or_default().extend([rest, " "]);
+            } else {
+                let (name, text) = file.split_once('=').unwrap();
+                let id = objects.put(ObjectKind::Blob, text.into()).unwrap();
+                entries.insert(name.into(), ListedObject { mode: FILE, id });
+            }
+        }
+        for (dir, files) in below {
+            entries.insert(dir.into(), ListedObject::tree(tree(objects, &files)));
+        }
+        listing::write(objects, entries).unwrap()
+    }
+
+    /// Checks what becomes of a line of exported trees whose first commit is published.
+    fn assert_cleaned(history: &[&str], hidden: &str, expected: &[&str]) {
+        let (objects, cache) = (MemoryStore::default(), GraphCache::default());
+        let mut commits = Vec::new();
+        for files in history {
+            let parents = Vec::from_iter(commits.first().copied());
+            let commit = GitCommit::by_cellfs(tree(&objects, files), parents, 0, b"change\n");
+            commits.insert(0, commit.put(&objects).unwrap());
+        }
+        let (published, newest) = (commits.pop(), history[history.len() - 1]);
+        let content = tree(&objects, &format!("{newest} {hidden}"));
+        let leaks = LeakedFiles::find(&objects, &commits, content, tree(&objects, newest)).unwrap();
+        let graph = cache.over(&objects);
+        let tip = leaks.remove_from(graph, &commits, commits[0]).unwrap();
+        let cleaned = graph.range(&[tip], &[]).unwrap();
+        assert_eq!(cleaned.last().copied(), published);
+        let tree_of = |id: &Oid| git_commit::read(&objects, id).unwrap().tree;
+        let actual: Vec<_> = cleaned.iter().rev().map(tree_of).collect();
+        let expected: Vec<_> = expected.iter().map(|it| tree(&objects, it)).collect();
+        assert_eq!(actual, expected, "{history:?}");
+    }
+
+    #[test]
+    fn a_file_that_came_before_its_pattern_is_left_out() {
+        let last = "a=2 p/.gitignore=.env";
+        let history = ["a=1", "a=1 p/.env=s", "a=2 p/.env=t", last];
+        assert_cleaned(&history, "p/.env=t", &["a=1", "a=2", last]);
+        let last = "a=1 .gitignore=out";
+        assert_cleaned(&["a=1", "a=1 out/x/y=s", last], "", &["a=1", last]);
+    }
+
+    #[test]
+    fn temporary_names_of_an_ignored_file_are_left_out() {
+        let rules = ".gitignore=.env";
+        for name in [".env.aB3xYz=part", "..env.aB3xYz=part", "tmp=s"] {
+            let history = [rules, &format!("{rules} {name}"), rules];
+            assert_cleaned(&history, ".env=s", &[rules]);
+        }
+    }
+
+    #[test]
+    fn a_directory_that_is_gone_is_judged_by_its_last_rules() {
+        let (old, new) = ("a=1 p/.gitignore=.env", "a=1 q/.gitignore=.env");
+        let history = ["a=1", "a=1 p/.env=s", old, new];
+        assert_cleaned(&history, "q/.env=s", &["a=1", old, new]);
+    }
+
+    #[test]
+    fn published_tracked_and_deleted_files_stay() {
+        let published = [".env=s", ".env=s a=1", ".gitignore=.env a=1"];
+        assert_cleaned(&published, ".env=s", &published);
+        let rules = ".gitignore=*.log";
+        let tracked = [
+            ".gitignore=*.log x.log=1",
+            ".gitignore=*.log x.log=2",
+            rules,
+        ];
+        assert_cleaned(&tracked, "", &tracked);
+        let deleted = [rules, ".gitignore=*.log a=1 empty=", rules];
+        assert_cleaned(&deleted, "x.log=", &deleted);
+    }
+}
