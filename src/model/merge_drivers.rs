@@ -4,12 +4,16 @@
 //!
 //! Invariant: the result depends only on the input bytes. Drivers never panic and never read a
 //! clock, a setting or a file. A result contains the changes of both sides; without a result the
-//! versions are kept separately. Starts no threads.
+//! versions are kept separately. Nodes of all releases must derive the same tree, so no result may
+//! ever change. Starts no threads.
 
+mod alignment;
 pub mod attributes;
 mod entries;
 mod json;
 mod lines;
+#[cfg(test)]
+mod size_tests;
 #[cfg(test)]
 mod tests;
 mod toml;

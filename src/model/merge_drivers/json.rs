@@ -5,6 +5,7 @@
 //! line per entry.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::Deserialize;
 use serde::de::{MapAccess, Visitor};
@@ -32,23 +33,48 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
 
 /// A JSON value, with the source text unless the value results from a merge.
 #[derive(Clone, Debug)]
-struct JsonNode {
-    raw: Option<String>,
+struct JsonNode<'a> {
+    raw: Option<&'a str>,
     in_one_line: bool,
-    kind: JsonNodeKind,
+    /// Equal values have equal fingerprints. Without it, a merge would compare a deeply nested
+    /// value once for each level above it.
+    fingerprint: u64,
+    kind: JsonNodeKind<'a>,
 }
 
 #[derive(Clone, Debug)]
-enum JsonNodeKind {
+enum JsonNodeKind<'a> {
     /// Compared by source text.
-    Scalar(String),
-    List(Vec<JsonNode>),
-    Object(Vec<JsonMember>),
+    Scalar(&'a str),
+    List(Vec<JsonNode<'a>>),
+    Object(Vec<JsonMember<'a>>),
+}
+
+impl JsonNodeKind<'_> {
+    fn fingerprint(&self) -> u64 {
+        match self {
+            Self::Scalar(text) => hash_of(text),
+            Self::List(items) => (items.iter()).fold(0, |sum, it| hash_of((sum, it.fingerprint))),
+            // Addition ignores the order of the members.
+            Self::Object(members) => (members.iter())
+                .map(|(key, value)| hash_of((key, value.fingerprint)))
+                .fold(1, u64::wrapping_add),
+        }
+    }
+}
+
+fn hash_of(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Ignores formatting and member order.
-impl PartialEq for JsonNode {
+impl PartialEq for JsonNode<'_> {
     fn eq(&self, other: &Self) -> bool {
+        if self.fingerprint != other.fingerprint {
+            return false;
+        }
         match (&self.kind, &other.kind) {
             (JsonNodeKind::Scalar(a), JsonNodeKind::Scalar(b)) => a == b,
             (JsonNodeKind::List(a), JsonNodeKind::List(b)) => a == b,
@@ -60,9 +86,9 @@ impl PartialEq for JsonNode {
     }
 }
 
-type JsonMember = (String, JsonNode);
+type JsonMember<'a> = (String, JsonNode<'a>);
 
-fn by_key(members: &[JsonMember]) -> BTreeMap<&String, &JsonNode> {
+fn by_key<'m, 'a>(members: &'m [JsonMember<'a>]) -> BTreeMap<&'m String, &'m JsonNode<'a>> {
     members.iter().map(|(k, v)| (k, v)).collect()
 }
 
@@ -88,12 +114,12 @@ impl<'de: 'a, 'a> Deserialize<'de> for RawJsonMembers<'a> {
     }
 }
 
-fn parse(text: &[u8]) -> Option<JsonNode> {
+fn parse(text: &[u8]) -> Option<JsonNode<'_>> {
     let raw: &RawValue = serde_json::from_slice(text).ok()?;
     parse_node(raw.get(), 0)
 }
 
-fn parse_node(raw: &str, depth: usize) -> Option<JsonNode> {
+fn parse_node(raw: &str, depth: usize) -> Option<JsonNode<'_>> {
     let raw = raw.trim();
     let kind = match raw.as_bytes().first()? {
         _ if depth > DEPTH_MAX => return None,
@@ -104,25 +130,30 @@ fn parse_node(raw: &str, depth: usize) -> Option<JsonNode> {
                 return None;
             }
             let each = pairs
-                .iter()
-                .map(|(k, v)| Some((k.clone(), parse_node(v.get(), depth + 1)?)));
+                .into_iter()
+                .map(|(k, v)| Some((k, parse_node(v.get(), depth + 1)?)));
             JsonNodeKind::Object(each.collect::<Option<_>>()?)
         }
         b'[' => {
             let items: Vec<&RawValue> = serde_json::from_str(raw).ok()?;
-            let each = items.iter().map(|v| parse_node(v.get(), depth + 1));
+            let each = items.into_iter().map(|v| parse_node(v.get(), depth + 1));
             JsonNodeKind::List(each.collect::<Option<_>>()?)
         }
-        _ => JsonNodeKind::Scalar(raw.to_owned()),
+        _ => JsonNodeKind::Scalar(raw),
     };
     Some(JsonNode {
-        raw: Some(raw.to_owned()),
+        raw: Some(raw),
         in_one_line: !raw.contains('\n'),
+        fingerprint: kind.fingerprint(),
         kind,
     })
 }
 
-fn merge_nodes(was: Option<&JsonNode>, a: &JsonNode, b: &JsonNode) -> Option<JsonNode> {
+fn merge_nodes<'a>(
+    was: Option<&JsonNode<'a>>,
+    a: &JsonNode<'a>,
+    b: &JsonNode<'a>,
+) -> Option<JsonNode<'a>> {
     if let Some(changed) = changed_side(was, a, b) {
         return Some(changed.clone());
     }
@@ -139,11 +170,12 @@ fn merge_nodes(was: Option<&JsonNode>, a: &JsonNode, b: &JsonNode) -> Option<Jso
     Some(JsonNode {
         raw: None,
         in_one_line: a.in_one_line,
+        fingerprint: kind.fingerprint(),
         kind,
     })
 }
 
-fn merge_objects(objects: [&[JsonMember]; 3]) -> Option<JsonNodeKind> {
+fn merge_objects<'a>(objects: [&[JsonMember<'a>]; 3]) -> Option<JsonNodeKind<'a>> {
     let members = merge_keyed(
         objects,
         |(key, _)| key,
@@ -153,13 +185,17 @@ fn merge_objects(objects: [&[JsonMember]; 3]) -> Option<JsonNodeKind> {
 }
 
 /// Merges arrays of equal length by position. Otherwise runs a line merge with a line per item.
-fn merge_lists(was: &[JsonNode], a: &[JsonNode], b: &[JsonNode]) -> Option<JsonNodeKind> {
+fn merge_lists<'a>(
+    was: &[JsonNode<'a>],
+    a: &[JsonNode<'a>],
+    b: &[JsonNode<'a>],
+) -> Option<JsonNodeKind<'a>> {
     if was.len() == a.len() && a.len() == b.len() {
         let each = was.iter().zip(a).zip(b);
         let merged = each.map(|((was, a), b)| merge_nodes(Some(was), a, b));
         return Some(JsonNodeKind::List(merged.collect::<Option<_>>()?));
     }
-    let mut texts: BTreeMap<String, JsonNode> = BTreeMap::new();
+    let mut texts: BTreeMap<String, JsonNode<'a>> = BTreeMap::new();
     let [was, a, b] = [was, a, b].map(|items| {
         let mut out = String::new();
         for item in items {
@@ -177,15 +213,15 @@ fn merge_lists(was: &[JsonNode], a: &[JsonNode], b: &[JsonNode]) -> Option<JsonN
 }
 
 /// Returns the canonical form: no whitespace, members sorted.
-fn canonical(node: &JsonNode) -> String {
+fn canonical(node: &JsonNode<'_>) -> String {
     match &node.kind {
-        JsonNodeKind::Scalar(text) => text.clone(),
+        JsonNodeKind::Scalar(text) => (*text).to_owned(),
         JsonNodeKind::List(items) => format!(
             "[{}]",
             Vec::from_iter(items.iter().map(canonical)).join(",")
         ),
         JsonNodeKind::Object(members) => {
-            let member = |(key, value): (&String, &JsonNode)| {
+            let member = |(key, value): (&String, &JsonNode<'_>)| {
                 format!("{}:{}", quoted(key), canonical(value))
             };
             let members: Vec<String> = by_key(members).into_iter().map(member).collect();
@@ -199,11 +235,11 @@ fn quoted(key: &str) -> String {
 }
 
 /// Returns the text of a value at `depth`, where `unit` is the indentation of one level.
-fn render(node: &JsonNode, unit: &str, depth: usize) -> String {
-    let child = |value: &JsonNode| render(value, unit, depth + 1);
-    let member = |(key, value): &JsonMember| format!("{}: {}", quoted(key), child(value));
+fn render(node: &JsonNode<'_>, unit: &str, depth: usize) -> String {
+    let child = |value: &JsonNode<'_>| render(value, unit, depth + 1);
+    let member = |(key, value): &JsonMember<'_>| format!("{}: {}", quoted(key), child(value));
     let (open, parts, close): (_, Vec<String>, _) = match (&node.raw, &node.kind) {
-        (Some(text), _) | (None, JsonNodeKind::Scalar(text)) => return text.clone(),
+        (Some(text), _) | (None, JsonNodeKind::Scalar(text)) => return (*text).to_owned(),
         (None, JsonNodeKind::List(items)) => ('[', items.iter().map(child).collect(), ']'),
         (None, JsonNodeKind::Object(members)) => ('{', members.iter().map(member).collect(), '}'),
     };

@@ -5,21 +5,25 @@ use gix::merge::blob::Resolution;
 use gix::merge::blob::builtin_driver::text::{Conflict, ConflictStyle, Labels, Options};
 use gix::merge::blob::builtin_driver::{self};
 
+use super::alignment::fastest_algorithm;
+
 /// Merges by line. Returns `None` on conflict or if swapping the sides changes the result.
 pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let conflict = Conflict::Keep {
         style: ConflictStyle::Merge,
         marker_size: std::num::NonZeroU8::new(Conflict::DEFAULT_MARKER_SIZE)?,
     };
-    let one = merge_once(a, base, b, conflict)?;
-    (one == merge_once(b, base, a, conflict)?).then_some(one)
+    let algorithm = fastest_algorithm(base, [a, b]);
+    let one = merge_once([a, base, b], algorithm, conflict)?;
+    (one == merge_once([b, base, a], algorithm, conflict)?).then_some(one)
 }
 
 /// Merges by line, resolving a conflict with the lines of `a` followed by the lines of `b`.
 pub(super) fn union(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     // Without a final newline, the last line of `a` would run into the lines of `b`.
     let [a, base, b] = [a, base, b].map(with_final_newline);
-    merge_once(&a, &base, &b, Conflict::ResolveWithUnion)
+    let algorithm = fastest_algorithm(&base, [&a, &b]);
+    merge_once([&a, &base, &b], algorithm, Conflict::ResolveWithUnion)
 }
 
 fn with_final_newline(text: &[u8]) -> Vec<u8> {
@@ -30,9 +34,13 @@ fn with_final_newline(text: &[u8]) -> Vec<u8> {
     out
 }
 
-fn merge_once(a: &[u8], base: &[u8], b: &[u8], conflict: Conflict) -> Option<Vec<u8>> {
+fn merge_once(
+    [a, base, b]: [&[u8]; 3],
+    diff_algorithm: Algorithm,
+    conflict: Conflict,
+) -> Option<Vec<u8>> {
     let options = Options {
-        diff_algorithm: Algorithm::Histogram,
+        diff_algorithm,
         conflict,
     };
     let mut out = Vec::new();

@@ -18,7 +18,7 @@ impl KeyedFormat for TomlFormat {
     fn split_entries(text: &str) -> Option<KeyedDocument> {
         let parsed = Parsed::parse(text).ok()?;
         let mut found = Vec::new();
-        collect_spans(parsed.as_table(), &mut Vec::new(), &mut found)?;
+        collect_spans(parsed.as_table(), &mut Vec::new(), 0, &mut found)?;
         let starts: Vec<usize> = text.match_indices('\n').map(|(i, _)| i + 1).collect();
         let line_of = |at: usize| starts.partition_point(|s| *s <= at);
         found.sort_by_key(|item| line_of(item.span.start));
@@ -62,7 +62,15 @@ struct TomlItemSpan {
 }
 
 /// Collects the key-value pairs and headers below `table`. Returns `None` if an item has no span.
-fn collect_spans(table: &Table, path: &mut Vec<String>, out: &mut Vec<TomlItemSpan>) -> Option<()> {
+///
+/// The first `header_len` components of `path` stand in the enclosing header. The key of a pair
+/// leaves them out, because a long header would otherwise be copied once for each pair.
+fn collect_spans(
+    table: &Table,
+    path: &mut Vec<String>,
+    header_len: usize,
+    out: &mut Vec<TomlItemSpan>,
+) -> Option<()> {
     for (name, item) in table {
         path.push(name.to_owned());
         match item {
@@ -70,22 +78,24 @@ fn collect_spans(table: &Table, path: &mut Vec<String>, out: &mut Vec<TomlItemSp
             Item::Value(value) => {
                 let key = table.key(name)?.span()?;
                 out.push(TomlItemSpan {
-                    key: joined(path),
+                    key: joined(&path[header_len..]),
                     span: key.start..value.span()?.end,
                     is_table: false,
                 });
             }
             Item::Table(inner) => {
+                let mut header_len = header_len;
                 if !inner.is_implicit() && !inner.is_dotted() {
                     out.push(header(path, inner)?);
+                    header_len = path.len();
                 }
-                collect_spans(inner, path, out)?;
+                collect_spans(inner, path, header_len, out)?;
             }
             Item::ArrayOfTables(all) => {
                 for (i, inner) in all.iter().enumerate() {
                     path.push(format!("#{i}"));
                     out.push(header(path, inner)?);
-                    collect_spans(inner, path, out)?;
+                    collect_spans(inner, path, path.len(), out)?;
                     path.pop();
                 }
             }

@@ -38,7 +38,7 @@ pub(super) fn merge_keyed<T: Clone + PartialEq>(
     key: fn(&T) -> &str,
     merge_entry: fn(Option<&T>, &T, &T) -> Option<T>,
 ) -> Option<Vec<T>> {
-    let (old, left, right) = (by_key(base, key)?, by_key(a, key)?, by_key(b, key)?);
+    let [old, _, right] = [by_key(base, key)?, by_key(a, key)?, by_key(b, key)?];
     let mut out = Vec::new();
     for x in a {
         let was = old.get(key(x)).copied();
@@ -49,20 +49,27 @@ pub(super) fn merge_keyed<T: Clone + PartialEq>(
             None => out.push(x.clone()),
         }
     }
-    // Insert an entry found only in `b` after the entry's predecessor in `b`.
+    let positions: BTreeMap<&str, usize> = out.iter().map(key).zip(0..).collect();
+    // The entries found only in `b`, by the position in `out` before which they go. Each follows
+    // its predecessor in `b`.
+    let mut additions: BTreeMap<usize, Vec<T>> = BTreeMap::new();
     let mut at = 0;
     for y in b {
-        if let Some(i) = out.iter().position(|e| key(e) == key(y)) {
+        if let Some(i) = positions.get(key(y)) {
             at = i + 1;
-        } else if !left.contains_key(key(y)) && old.get(key(y)).copied() != Some(y) {
+        } else if old.get(key(y)).copied() != Some(y) {
             // Skip entries added by `a` at the same position.
             let is_new = |e: &&T| !old.contains_key(key(e)) && !right.contains_key(key(e));
             at += out[at..].iter().take_while(is_new).count();
-            out.insert(at, y.clone());
-            at += 1;
+            additions.entry(at).or_default().push(y.clone());
         }
     }
-    Some(out)
+    let mut merged = additions.remove(&0).unwrap_or_default();
+    for (entry, next) in out.into_iter().zip(1..) {
+        merged.push(entry);
+        merged.extend(additions.remove(&next).into_iter().flatten());
+    }
+    Some(merged)
 }
 
 /// Indexes entries by key. Returns `None` for duplicate keys.
