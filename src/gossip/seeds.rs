@@ -1,7 +1,9 @@
 //! Where a node looks for its first peers.
 
+use std::fs::File;
+use std::io::Read;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -10,6 +12,8 @@ use futures::future::join_all;
 
 /// Lookups in one round.
 const SEEDS_MAX: usize = 64;
+/// The limit keeps a wrong path, such as a device, from filling the memory.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type SeedFunction = dyn Fn() -> io::Result<Vec<String>> + Send + Sync;
@@ -32,9 +36,10 @@ impl SeedSource {
     }
 
     /// Reads a text file of addresses, separated by white space or commas. `#` starts a comment.
+    /// The file may have up to 4 MiB.
     pub fn file(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
-        let read = move || Ok(parse_file(&std::fs::read(&path)?));
+        let read = move || read_file(&path);
         Self(SeedKind::Function(Arc::new(read)))
     }
 
@@ -56,6 +61,20 @@ impl SeedSource {
         let found = join_all(lookups).await;
         found.into_iter().flatten().flatten().collect()
     }
+}
+
+fn read_file(path: &Path) -> io::Result<Vec<String>> {
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(FILE_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "{} is larger than 4 MiB",
+            path.display()
+        )));
+    }
+    Ok(parse_file(&bytes))
 }
 
 /// Reads UTF-8, or UTF-16 with a byte-order mark. Addresses are ASCII, so other bytes only separate.
@@ -115,6 +134,12 @@ impl<T: ToString, F: Fn() -> Vec<T> + Send + Sync + 'static> From<F> for SeedSou
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endless_seed_file_is_refused() {
+        let error = read_file(Path::new("/dev/zero")).unwrap_err();
+        assert_eq!(error.to_string(), "/dev/zero is larger than 4 MiB");
+    }
 
     #[test]
     fn a_seed_file_reads_alike_however_it_was_saved() {

@@ -10,7 +10,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, Metadata};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -40,6 +40,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const QUEUE_CAPACITY: usize = 64;
 /// Maximum number of record lines per fsync.
 const LINES_AT_ONCE: usize = 256;
+
+/// The longest record line that is read. It leaves room for the zeros that a power loss can put in
+/// place of [`LINES_AT_ONCE`] lines.
+const LINE_BYTES_MAX: u64 = 8 << 20;
 
 /// The common prefix of file ids, and so of record lines.
 const ID_PREFIX: &[u8] = b"bafkrei";
@@ -149,6 +153,51 @@ fn record_error(path: &Path, error: &io::Error) -> CommandError {
     CommandError::failed(format!("the record {}: {error}", quoted(path)))
 }
 
+/// Returns the files that a record lists, and the length of its complete lines. Holds one line at a
+/// time and stops at the first invalid line.
+fn read_record(mut from: impl BufRead, path: &Path) -> CommandResult<(ImportedFiles, u64)> {
+    let failed = |e: io::Error| record_error(path, &e);
+    if text_file::is_utf16(from.fill_buf().map_err(failed)?) {
+        let what = format!("the record {} is encoded as UTF-16", quoted(path));
+        return Err(CommandError::failed(what).hint("save the record as UTF-8"));
+    }
+    let (mut done, mut end, mut number) = (ImportedFiles::new(), 0, 0_u64);
+    let mut line = Vec::new();
+    loop {
+        number += 1;
+        line.clear();
+        let mut limited = from.by_ref().take(LINE_BYTES_MAX);
+        let len = limited.read_until(b'\n', &mut line).map_err(failed)? as u64;
+        if !line.ends_with(b"\n") {
+            // Without this check the whole record would be dropped as one incomplete line.
+            if number == 1 && line.contains(&b'\r') {
+                let what = format!("the record {} has CR line ends", quoted(path));
+                return Err(CommandError::failed(what).hint("save the record with LF line ends"));
+            }
+            let is_torn = ID_PREFIX.starts_with(&line) || line.starts_with(ID_PREFIX);
+            if is_torn && len < LINE_BYTES_MAX {
+                return Ok((done, end));
+            }
+            break;
+        }
+        let text = line
+            .strip_prefix(text_file::UTF8_BOM)
+            .unwrap_or(&line)
+            .trim_ascii();
+        match str::from_utf8(text).ok().and_then(parse_line) {
+            Some((path, file)) => done.insert(path, file),
+            None if text.is_empty() => None,
+            None => break,
+        };
+        end += len;
+    }
+    let what = format!(
+        "line {number} of {} is not an import record line",
+        quoted(path)
+    );
+    Err(CommandError::failed(what).hint("name another file: --record FILE"))
+}
+
 impl ImportRecord {
     /// Opens and locks the record, and returns the listed files.
     fn open(path: &Path) -> CommandResult<(Self, ImportedFiles)> {
@@ -160,43 +209,18 @@ impl ImportRecord {
             .truncate(false)
             .open(path)
             .map_err(failed)?;
+        if !file.metadata().map_err(failed)?.is_file() {
+            let what = format!("the record {} is not a regular file", quoted(path));
+            return Err(CommandError::failed(what).hint("name another file: --record FILE"));
+        }
         // Concurrent imports would overwrite each other's lines.
         if file.try_lock().is_err() {
             let what = format!("another import has the record {}", quoted(path));
             return Err(CommandError::failed(what));
         }
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(failed)?;
-        if text_file::is_utf16(&bytes) {
-            let what = format!("the record {} is encoded as UTF-16", quoted(path));
-            return Err(CommandError::failed(what).hint("save the record as UTF-8"));
-        }
-        // Without this check the whole record would be dropped as one incomplete line.
-        if !bytes.contains(&b'\n') && bytes.contains(&b'\r') {
-            let what = format!("the record {} has CR line ends", quoted(path));
-            return Err(CommandError::failed(what).hint("save the record with LF line ends"));
-        }
-        let end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1);
         // Validate before truncating, so an unrelated file named by mistake stays intact.
-        let invalid_line = |n: usize| {
-            let what = format!("line {n} of {} is not an import record line", quoted(path));
-            Err(CommandError::failed(what).hint("name another file: --record FILE"))
-        };
-        let torn = bytes.split_off(end);
-        if !ID_PREFIX.starts_with(&torn) && !torn.starts_with(ID_PREFIX) {
-            return invalid_line(1 + bytes.iter().filter(|b| **b == b'\n').count());
-        }
-        let mut done = ImportedFiles::new();
-        for (n, one) in bytes.split(|b| *b == b'\n').enumerate() {
-            let one = one.strip_prefix(text_file::UTF8_BOM).unwrap_or(one);
-            let one = one.trim_ascii();
-            match str::from_utf8(one).ok().and_then(parse_line) {
-                Some((path, file)) => done.insert(path, file),
-                None if one.is_empty() => None,
-                None => return invalid_line(n + 1),
-            };
-        }
-        file.set_len(end as u64).map_err(failed)?;
+        let (done, end) = read_record(BufReader::new(&file), path)?;
+        file.set_len(end).map_err(failed)?;
         file.seek(io::SeekFrom::End(0)).map_err(failed)?;
         file.sync_all().map_err(failed)?;
         let dir = path.parent().filter(|p| !p.as_os_str().is_empty());
@@ -476,6 +500,22 @@ mod tests {
             &format!("{id}\t\\q\t1\t1"),
         ] {
             assert_eq!(parse_line(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn endless_records_are_refused() {
+        for (start, filler, line) in [("", 0, 1), ("\nbafkrei", b'a', 2), ("no\n", b'\n', 1)] {
+            let endless = BufReader::new(start.as_bytes().chain(io::repeat(filler)));
+            let what = read_record(endless, Path::new("r")).unwrap_err().what;
+            assert!(what.starts_with(&format!("line {line} of")), "{what}");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let fifo = dir.path().join("fifo");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
+        for path in [fifo.as_path(), Path::new("/dev/zero")] {
+            let what = ImportRecord::open(path).unwrap_err().what;
+            assert!(what.ends_with("is not a regular file"), "{what}");
         }
     }
 
