@@ -147,6 +147,12 @@ impl MemberService {
         found.unwrap_or_else(|| node.short())
     }
 
+    /// Returns the word that selects a member in a suggested command; see [`member_argument`].
+    pub(crate) fn argument_for(&self, node: NodeId) -> String {
+        let members = self.current();
+        member_argument(node, members.iter().map(|it| (it.node, it.name.as_str())))
+    }
+
     /// Returns a map from node id to node name.
     pub(crate) fn names(&self) -> BTreeMap<String, String> {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
@@ -215,7 +221,7 @@ pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> 
     }
     let hits: Vec<NodeId> = all
         .iter()
-        .filter(|m| m.name == text || (text.len() >= 4 && m.node.to_string().starts_with(text)))
+        .filter(|m| selects_member(text, m.node, &m.name))
         .map(|m| m.node)
         .collect();
     match hits.as_slice() {
@@ -227,6 +233,25 @@ pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> 
             CommandError::failed(format!("several members match {text}"))
                 .hint("give more of the node's id: cellfs members"),
         ),
+    }
+}
+
+/// Returns whether a command's argument selects the member with this id and name.
+fn selects_member(text: &str, node: NodeId, name: &str) -> bool {
+    name == text || (text.len() >= 4 && node.to_string().starts_with(text))
+}
+
+/// Returns the name of `node` if that name selects no other of the `members`, and otherwise the
+/// short id.
+pub(crate) fn member_argument<'a>(
+    node: NodeId,
+    members: impl Iterator<Item = (NodeId, &'a str)>,
+) -> String {
+    let (own, others): (Vec<_>, Vec<_>) = members.partition(|(id, _)| *id == node);
+    let is_shared = |text| (others.iter()).any(|(id, name)| selects_member(text, *id, name));
+    match own[..] {
+        [(_, name)] if !name.is_empty() && !is_shared(name) => name.to_owned(),
+        _ => node.short(),
     }
 }
 

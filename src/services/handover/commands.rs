@@ -78,7 +78,8 @@ impl HandoverService {
                     return CommandError::failed(format!("the drain of {name} was cancelled"));
                 }
                 let hint = format!(
-                    "the drain goes on when it can; to stop it: cellfs drain {name} --cancel"
+                    "the drain goes on when it can; to stop it: cellfs drain {} --cancel",
+                    this.members.argument_for(subject)
                 );
                 CommandError::failed(format!("{name} cannot finish draining now: {why}")).hint(hint)
             })

@@ -134,7 +134,8 @@ impl ContentGiver {
                 (WaitVerdict::Stuck, None) => {
                     return Err(format!(
                         "{name} is unreachable, so nobody knows what it holds; start it, or give its \
-                         content up with `cellfs forget {name}`"
+                         content up with `cellfs forget {}`",
+                        self.members.argument_for(subject)
                     ));
                 }
             }

@@ -12,11 +12,12 @@ pub(crate) fn check(members: &MemberService, others: &[NodeId]) -> Result<(), St
     writers.retain(|it| !it.read_only);
     let absent =
         (writers.iter()).filter(|it| it.node != members.id() && !others.contains(&it.node));
-    let absent: Vec<&str> = absent.map(|it| it.name.as_str()).collect();
-    count(writers.len(), &absent)
+    let (nodes, names): (Vec<_>, Vec<_>) = absent.map(|it| (it.node, it.name.as_str())).unzip();
+    count(writers.len(), &names, || members.argument_for(nodes[0]))
 }
 
-fn count(writers: usize, absent: &[&str]) -> Result<(), String> {
+/// `argument` gives the word that selects the absent member in a command, if only one is absent.
+fn count(writers: usize, absent: &[&str], argument: impl FnOnce() -> String) -> Result<(), String> {
     let needed = writers / 2 + 1;
     if writers - absent.len() >= needed {
         return Ok(());
@@ -26,8 +27,8 @@ fn count(writers: usize, absent: &[&str]) -> Result<(), String> {
         names += &format!(" and {} more", absent.len() - NAMED_MAX);
     }
     let (verb, example) = match absent {
-        [only] => ("is", *only),
-        _ => ("are", "NODE"),
+        [_] => ("is", argument()),
+        _ => ("are", "NODE".to_owned()),
     };
     Err(format!(
         "a cut of the history needs the consent of a majority of the members that may write \
@@ -42,10 +43,10 @@ mod tests {
 
     #[test]
     fn half_of_the_writers_is_no_majority() {
-        let passes = |writers, absent| count(writers, &vec!["n"; absent]).is_ok();
+        let passes = |writers, absent| count(writers, &vec!["n"; absent], String::new).is_ok();
         assert!(passes(1, 0) && passes(2, 0) && passes(3, 1) && passes(5, 2));
         assert!(!passes(2, 1) && !passes(3, 2) && !passes(4, 2));
-        let why = count(2, &["laptop"]).unwrap_err();
-        assert!(why.contains("(2 of 2)") && why.ends_with("cellfs forget laptop"));
+        let why = count(2, &["laptop"], || "0a1b".to_owned()).unwrap_err();
+        assert!(why.contains("(2 of 2)") && why.ends_with("cellfs forget 0a1b"));
     }
 }

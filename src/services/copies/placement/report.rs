@@ -17,6 +17,7 @@ use crate::services::copies::reports::{
 use crate::services::copies::rules::claims::CopyClaim;
 use crate::services::copies::rules::layout::StorageRole;
 use crate::services::copies::rules::tally::{NodeLoad, PlacementTally};
+use crate::services::members::member_argument;
 use crate::volume::{Volume, VolumeResult};
 
 /// The rate that a plan assumes for a node without `--rebalance-rate`: about a gigabit link.
@@ -58,6 +59,13 @@ impl CellSnapshot {
         }
     }
 
+    /// Returns the word that selects a node in a suggested command.
+    fn argument_for(&self, at: usize) -> String {
+        let nodes = self.layout.nodes();
+        let names = self.members.iter().map(|it| it.name.as_str());
+        member_argument(nodes[at].id, nodes.iter().map(|it| it.id).zip(names))
+    }
+
     /// Explains a node's state, unless the node is simply active.
     fn describe_node(&self, at: usize, load: &NodeLoad) -> Option<String> {
         let member = &self.members[at];
@@ -71,7 +79,8 @@ impl CellSnapshot {
             }
             "draining" if load.held.files == 0 => {
                 format!(
-                    "{name} is draining; cellfs drain {name} waits until it can go, and --cancel undoes it"
+                    "{name} is draining; cellfs drain {} waits until it can go, and --cancel undoes it",
+                    self.argument_for(at)
                 )
             }
             "draining" => format!(
@@ -79,7 +88,8 @@ impl CellSnapshot {
                 describe_total(load.held, COPIES)
             ),
             "lost" => format!(
-                "{name} has been away for {away}, so other nodes have taken over its share; if it is gone for good: cellfs forget {name}"
+                "{name} has been away for {away}, so other nodes have taken over its share; if it is gone for good: cellfs forget {}",
+                self.argument_for(at)
             ),
             "away" if load.owned.files > 0 => {
                 let left = format_seconds(self.heal_after_s.saturating_sub(absent_s.unwrap_or(0)));

@@ -228,3 +228,21 @@ fn an_owner_without_claims_is_not_said_to_lack_its_copy() {
         "1 copy, still being counted; owned by other"
     );
 }
+
+#[test]
+fn advice_names_a_member_by_id_if_its_name_is_ambiguous() {
+    let mut cell = cell(OWN);
+    cell.conditions[OTHER].is_lost = true;
+    let id = cell.layout.nodes()[OTHER].id.short();
+    let own_id = cell.layout.nodes()[OWN].id.short();
+    for (name, argument) in [
+        ("other", "other"),
+        ("own", id.as_str()),
+        (own_id.as_str(), id.as_str()),
+    ] {
+        cell.members[OTHER].name = name.to_owned();
+        let notes = cell.summarize(&PlacementTally::new(2)).notes;
+        let advice = format!("cellfs forget {argument}");
+        assert!(notes.iter().any(|it| it.ends_with(&advice)), "{notes:?}");
+    }
+}
