@@ -3,6 +3,7 @@
 
 mod calls;
 mod disks;
+mod fstab;
 mod mounting;
 
 use std::path::Path;

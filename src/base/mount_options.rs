@@ -18,10 +18,14 @@ pub struct MountOptions {
     pub no_dir_atime: bool,
     /// As if every file were opened with `O_SYNC`.
     pub sync: bool,
+    /// Every change of a directory is on disk when the call returns.
+    pub dir_sync: bool,
+    /// Do not follow symbolic links in the mount.
+    pub no_sym_follow: bool,
     /// Allow access by other users. Always enabled for mounts made by root.
     pub allow_other: bool,
-    /// The nodes that `fsync` waits for. Travels separately, because the other fields are part of
-    /// the handover format.
+    /// The nodes that `fsync` waits for. Travels separately, because the handover format has no
+    /// room for it.
     #[serde(skip)]
     pub level: ConsistencyLevel,
 }
@@ -69,6 +73,9 @@ impl MountOptions {
             "diratime" => self.no_dir_atime = false,
             "sync" => self.sync = true,
             "async" => self.sync = false,
+            "dirsync" => self.dir_sync = true,
+            "nosymfollow" => self.no_sym_follow = true,
+            "symfollow" => self.no_sym_follow = false,
             "allow_other" => self.allow_other = true,
             "suid" | "dev" => {
                 return Err(format!(
@@ -84,6 +91,20 @@ impl MountOptions {
             }
         }
         Ok(true)
+    }
+
+    /// Returns the options among these that protect data or users and that `mounted` lacks.
+    #[must_use]
+    pub fn safeguards_missing_from(self, mounted: Self) -> Vec<&'static str> {
+        let all = [
+            ("ro", self.read_only, mounted.read_only),
+            ("noexec", self.no_exec, mounted.no_exec),
+            ("nosymfollow", self.no_sym_follow, mounted.no_sym_follow),
+            ("sync", self.sync, mounted.sync),
+            ("dirsync", self.dir_sync, mounted.dir_sync),
+        ];
+        let missing = all.into_iter().filter(|(_, wanted, has)| *wanted && !has);
+        missing.map(|(word, ..)| word).collect()
     }
 }
 

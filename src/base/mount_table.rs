@@ -12,6 +12,8 @@ use super::mount_options::MountOptions;
 pub const PATH: &str = "/proc/self/mountinfo";
 /// The file system type of a cellfs folder.
 pub const FS_TYPE: &str = "fuse.cellfs";
+/// The source of a cellfs folder is this prefix and the name of the volume.
+pub const SOURCE_PREFIX: &str = "cellfs:";
 
 /// One line of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +24,9 @@ pub struct MountEntry {
     pub dir: PathBuf,
     /// The file system type.
     pub fs_type: String,
-    /// The options of the mount point, without those of the superblock.
+    /// What is mounted, such as a device or `cellfs:VOLUME`.
+    pub source: String,
+    /// The options of the mount point, and `sync` and `dirsync` of the superblock.
     pub options: MountOptions,
 }
 
@@ -40,6 +44,12 @@ pub fn mounts_on(dir: &Path) -> Vec<MountEntry> {
     all
 }
 
+/// Returns the topmost mount on a directory, if that mount is a cellfs folder.
+#[must_use]
+pub fn folder_on(dir: &Path) -> Option<MountEntry> {
+    mounts_on(dir).pop().filter(|it| it.fs_type == FS_TYPE)
+}
+
 fn parse(table: &[u8]) -> Vec<MountEntry> {
     let text = |field| String::from_utf8_lossy(field).into_owned();
     let lines = table.split(|byte| *byte == b'\n');
@@ -51,11 +61,17 @@ fn parse(table: &[u8]) -> Vec<MountEntry> {
         for word in text(fields.next()?).split(',') {
             let _other_options_do_not_matter = options.set(word);
         }
-        let fs_type = text(fields.skip_while(|field| *field != b"-").nth(1)?);
+        let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+        let (fs_type, source) = (text(fields.next()?), text(fields.next()?));
+        for word in fields.next()?.split(|byte| *byte == b',') {
+            options.sync |= word == b"sync";
+            options.dir_sync |= word == b"dirsync";
+        }
         Some(MountEntry {
             device,
             dir,
             fs_type,
+            source,
             options,
         })
     });
@@ -87,13 +103,15 @@ mod tests {
     fn lines_parse_with_and_without_optional_fields() {
         let all = parse(
             b"22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
-              90 22 0:40 / /mnt/a\\040b ro,nosuid,noatime - fuse.cellfs cellfs ro,user_id=0\n",
+              90 22 0:40 / /mnt/a\\040b ro,nosuid,noatime - fuse.cellfs cellfs:v ro,dirsync,user_id=0\n",
         );
         assert_eq!(all.len(), 2);
         assert_eq!((&*all[0].fs_type, &*all[0].device), ("ext4", "8:1"));
         assert_eq!(all[1].dir, Path::new("/mnt/a b"));
         assert_eq!(all[1].fs_type, FS_TYPE);
         assert!(all[1].options.read_only && all[1].options.no_atime);
+        assert!(all[1].options.dir_sync && !all[1].options.sync);
+        assert_eq!(all[1].source, "cellfs:v");
     }
 
     #[test]

@@ -268,7 +268,7 @@ pub fn main_with(
 ) -> CommandExitCode {
     let mut words: Vec<OsString> = args.into_iter().collect();
     if mount_helper::is_mount_helper(&words) {
-        words = match mount_helper::translate_args(&words) {
+        words = match mount_helper::command_line(&words) {
             Ok(Some(words)) => words,
             Ok(None) => return CommandExitCode::Ok,
             Err(failure) => return print_error(&start::redact(failure)),

@@ -90,6 +90,8 @@ struct SharedMountState {
     syncers: wait::DeferredRequestPool,
     /// The mount option `level`.
     sync_level: crate::base::consistency::ConsistencyLevel,
+    /// The mount option `dirsync`, which no remount changes.
+    syncs_directories: bool,
     mount: mount_state::MountState,
     /// The node runs with `--read-only`, which no remount lifts.
     is_node_read_only: bool,
@@ -252,7 +254,7 @@ impl Filesystem for FuseAdapter {
         };
         let (name, caller) = (name.as_bytes(), caller(req, umask));
         let r = kind.and_then(|kind| self.fs.mknod(parent.0, name, kind, mode, caller));
-        reply_entry("mknod", parent.0, r, reply);
+        reply_entry("mknod", parent.0, self.dir_sync(&[parent], r), reply);
     }
 
     fn mkdir(
@@ -270,7 +272,7 @@ impl Filesystem for FuseAdapter {
         }
         let (name, caller) = (name.as_bytes(), caller(req, umask));
         let r = self.fs.mkdir(parent.0, name, mode, caller);
-        reply_entry("mkdir", parent.0, r, reply);
+        reply_entry("mkdir", parent.0, self.dir_sync(&[parent], r), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -279,7 +281,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let done = self.fs.unlink(parent.0, name.as_bytes());
-        reply_empty("unlink", parent.0, done, reply);
+        reply_empty("unlink", parent.0, self.dir_sync(&[parent], done), reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -288,7 +290,7 @@ impl Filesystem for FuseAdapter {
             return reply.ok();
         }
         let done = self.fs.rmdir(parent.0, name.as_bytes());
-        reply_empty("rmdir", parent.0, done, reply);
+        reply_empty("rmdir", parent.0, self.dir_sync(&[parent], done), reply);
     }
 
     fn symlink(
@@ -302,7 +304,7 @@ impl Filesystem for FuseAdapter {
         let _guard = self.begin_request("symlink");
         let (name, target) = (name.as_bytes(), target.as_os_str().as_bytes());
         let r = self.fs.symlink(parent.0, name, target, caller(req, 0));
-        reply_entry("symlink", parent.0, r, reply);
+        reply_entry("symlink", parent.0, self.dir_sync(&[parent], r), reply);
     }
 
     fn link(
@@ -315,7 +317,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let _guard = self.begin_request("link");
         let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
-        reply_entry("link", ino.0, r, reply);
+        reply_entry("link", ino.0, self.dir_sync(&[newparent], r), reply);
     }
 
     fn rename(
@@ -340,6 +342,7 @@ impl Filesystem for FuseAdapter {
             RenameFlags::RENAME_EXCHANGE => self.fs.exchange(from, to),
             _ => Err(VolumeError::Invalid("unknown rename flags")),
         };
+        let done = self.dir_sync(&[parent, newparent], done);
         reply_empty("rename", parent.0, done, reply);
     }
 
@@ -363,7 +366,10 @@ impl Filesystem for FuseAdapter {
     ) {
         let _guard = self.begin_request("create");
         let (name, caller) = (name.as_bytes(), caller(req, umask));
-        match self.fs.create(parent.0, name, mode, caller, true) {
+        match self.dir_sync(
+            &[parent],
+            self.fs.create(parent.0, name, mode, caller, true),
+        ) {
             Ok(s) if is_local_inode(s.ino) => self.reply_local_created(&s, reply),
             Ok(s) => {
                 let (handle, mode) = match open::appends_uncached(&self.fs, flags) {

@@ -10,8 +10,12 @@ use std::path::Path;
 
 use clap::{Arg, Args};
 
+use super::mount_point;
+use super::output::print_note;
 use super::start::MountArgs;
+use crate::base::dead_mount;
 use crate::base::mount_options::MountOptions;
+use crate::base::mount_table::{self, SOURCE_PREFIX};
 use crate::control::failure::{CommandError, CommandResult};
 
 /// The program names used by mount(8).
@@ -33,9 +37,56 @@ pub(super) fn is_mount_helper(words: &[OsString]) -> bool {
     name.is_some_and(|n| NAMES.iter().any(|m| n == OsStr::new(m)))
 }
 
+/// Returns the `cellfs` command line for the helper's arguments, or `None` if nothing is to be done.
+pub(super) fn command_line(words: &[OsString]) -> CommandResult<Option<Vec<OsString>>> {
+    Ok(translate_args(words)?.filter(|line| !skip_if_mounted(line)))
+}
+
+/// Returns whether a live folder shows the volume of a translated line already, and warns if the
+/// folder lacks a safeguard of the line.
+///
+/// `mount -a` skips a mounted line only if its first word equals the source in the mount table.
+/// That source is `cellfs:VOLUME`, so mount(8) calls the helper again for every other spelling.
+fn skip_if_mounted(line: &[OsString]) -> bool {
+    let [_, _, dir, flags @ ..] = line else {
+        return false;
+    };
+    let values_of = |flag: &str| -> Vec<String> {
+        let pairs = flags.windows(2).filter(|pair| pair[0] == flag);
+        pairs.map(|pair| pair[1].display().to_string()).collect()
+    };
+    let (dir, words) = (
+        mount_point::canonical_mount_point(Path::new(dir)),
+        values_of("-o"),
+    );
+    let Some(folder) = mount_table::folder_on(&dir) else {
+        return false;
+    };
+    let is_shown =
+        |volume: &String| folder.source.strip_prefix(SOURCE_PREFIX) == Some(volume.as_str());
+    if mount_point::is_remount(&words)
+        || !values_of("--volume").iter().all(is_shown)
+        || dead_mount::is_dead(&dir)
+    {
+        return false;
+    }
+    let mut wanted = MountOptions::default();
+    for word in &words {
+        let _checked_by_the_translation = wanted.set(word);
+    }
+    let missing = wanted.safeguards_missing_from(folder.options).join(",");
+    if !missing.is_empty() {
+        print_note(format!(
+            "Warning: {} is mounted already, without {missing}. Unmount it and mount it again.",
+            dir.display()
+        ));
+    }
+    true
+}
+
 /// Translates the helper's arguments to a `cellfs` command line. Returns `None` for a dry run
 /// (`-f`).
-pub(super) fn translate_args(words: &[OsString]) -> CommandResult<Option<Vec<OsString>>> {
+fn translate_args(words: &[OsString]) -> CommandResult<Option<Vec<OsString>>> {
     let mut positional = Vec::new();
     let mut lists = Vec::new();
     let (mut fake, mut sloppy) = (false, false);
@@ -71,7 +122,11 @@ pub(super) fn translate_args(words: &[OsString]) -> CommandResult<Option<Vec<OsS
     let mut out: Vec<OsString> = vec!["cellfs".into(), "mount".into(), dir.clone()];
     // For a remount, mount(8) passes the source that the kernel shows: `cellfs:VOLUME`.
     let volume = volume.as_bytes();
-    let volume = OsStr::from_bytes(volume.strip_prefix(b"cellfs:").unwrap_or(volume));
+    let volume = OsStr::from_bytes(
+        volume
+            .strip_prefix(SOURCE_PREFIX.as_bytes())
+            .unwrap_or(volume),
+    );
     if !NO_VOLUME.iter().any(|n| volume == OsStr::new(n)) {
         out.extend(["--volume".into(), volume.to_owned()]);
     }

@@ -94,6 +94,7 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
     flags.set(MountFlags::NOATIME, options.no_atime);
     flags.set(MountFlags::RELATIME, !options.no_atime);
     flags.set(MountFlags::NODIRATIME, options.no_dir_atime);
+    flags.set(MountFlags::NOSYMFOLLOW, options.no_sym_follow);
     flags.set(MountFlags::SYNCHRONOUS, options.sync);
     mount_remount(dir, flags, "").map_err(|errno| match errno {
         Errno::BUSY => failure("a program has a file open for writing")
@@ -103,6 +104,20 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
         )),
         other => failure(&other.to_string()),
     })
+}
+
+/// Fails if the folder that a running node has just mounted lacks a safeguard. A node of an older
+/// release ignores the options that it does not know.
+pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResult<()> {
+    let mounted = mount_table::folder_on(dir).map_or(wanted, |it| it.options);
+    let missing = wanted.safeguards_missing_from(mounted).join(",");
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let (shown, name) = (dir.display(), quoted(dir));
+    let what = format!("{shown} is mounted without {missing}, because the running node is too old");
+    let hint = format!("run cellfs umount {name} and cellfs restart, then mount again");
+    Err(CommandError::failed(what).hint(hint))
 }
 
 /// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
@@ -155,7 +170,7 @@ pub(super) fn canonical_mount_point(dir: &Path) -> PathBuf {
 
 /// Returns whether the topmost mount on `dir` is a cellfs mount.
 pub(super) fn is_cellfs_mount(dir: &Path) -> bool {
-    mounts_on(dir).pop().is_some_and(|fs| fs == FS_TYPE)
+    mount_table::folder_on(dir).is_some()
 }
 
 /// Returns whether `dir` has a cellfs mount whose node has died.

@@ -65,7 +65,7 @@ pub(super) struct MountArgs {
     dir: PathBuf,
     #[command(flatten)]
     node: NodeArgs,
-    /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other, level=N|quorum|all
+    /// Mount options: ro, noexec, nosymfollow, noatime, nodiratime, sync, dirsync, allow_other, level=N|quorum|all
     #[arg(short = 'o', long, value_name = "LIST", help_heading = "Mounting")]
     options: Vec<String>,
 }
@@ -207,12 +207,13 @@ fn attach_to_running(
         }
     };
     let ready = client.call(&AttachCommand {
-        dir,
+        dir: dir.clone(),
         volume: names_volume.then_some(options.volume),
         read_only: options.read_only,
         options: options.mount,
         level: options.mount.level,
     })?;
+    mount_point::check_safeguards(&dir, options.mount)?;
     print_ready_info(&ready)
 }
 

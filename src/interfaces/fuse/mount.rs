@@ -21,7 +21,7 @@ use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
 use crate::base::dead_mount;
 use crate::base::mount_options::MountOptions;
-use crate::base::sys;
+use crate::base::{mount_table, sys};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::{CallerCredentials, VolumeFs};
 use crate::volume::{MountId, Volume};
@@ -51,13 +51,55 @@ pub struct FuseMount {
 pub struct MountHandover {
     /// The mount point.
     pub dir: PathBuf,
-    /// The mount options. Their level is not serialized.
+    /// The mount options. Only those of the first release are serialized.
+    #[serde(with = "handed_options")]
     pub options: MountOptions,
     /// The `/dev/fuse` descriptor.
     pub device: RawFd,
     offered: u64,
     handles: u64,
     backings: Vec<HandedBacking>,
+}
+
+/// The options in the handover format, which cannot gain fields. The mount table has the others.
+mod handed_options {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::base::mount_options::MountOptions;
+
+    pub(super) fn serialize<S: Serializer>(it: &MountOptions, to: S) -> Result<S::Ok, S::Error> {
+        [
+            it.read_only,
+            it.no_exec,
+            it.no_atime,
+            it.no_dir_atime,
+            it.sync,
+            it.allow_other,
+        ]
+        .serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<MountOptions, D::Error> {
+        let [
+            read_only,
+            no_exec,
+            no_atime,
+            no_dir_atime,
+            sync,
+            allow_other,
+        ] = <[bool; 6]>::deserialize(from)?;
+        Ok(MountOptions {
+            read_only,
+            no_exec,
+            no_atime,
+            no_dir_atime,
+            sync,
+            allow_other,
+            ..MountOptions::default()
+        })
+    }
 }
 
 impl FuseMount {
@@ -77,7 +119,7 @@ impl FuseMount {
             return Err(error.hint("load the module: modprobe fuse"));
         }
         let refused = |e: io::Error| refused(dir, &e);
-        let source = format!("cellfs:{}", volume.name());
+        let source = format!("{}{}", mount_table::SOURCE_PREFIX, volume.name());
         let (adapter, mut config) = adapter(volume, id, options, is_node_read_only);
         let session = if rustix::process::geteuid().is_root() {
             let device = mount_as_root(dir, &source, options).map_err(refused)?;
@@ -105,7 +147,8 @@ impl FuseMount {
         device: OwnedFd,
         is_node_read_only: bool,
     ) -> CommandResult<Self> {
-        let (dir, options) = (handover.dir.as_path(), handover.options);
+        let (dir, mut options) = (handover.dir.as_path(), handover.options);
+        options.dir_sync = mount_table::folder_on(dir).is_some_and(|it| it.options.dir_sync);
         let refused = |e: io::Error| refused(dir, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
@@ -264,6 +307,7 @@ fn adapter(
     let shared = Arc::new(SharedMountState {
         is_node_read_only,
         sync_level: options.level,
+        syncs_directories: options.dir_sync,
         ..SharedMountState::default()
     });
     let mut config = Config::default();
@@ -313,6 +357,10 @@ fn fusermount_options(source: String, options: MountOptions) -> Vec<MountOption>
     out.extend(options.no_atime.then_some(MountOption::NoAtime));
     // `fusermount3` 3.14 rejects `nodiratime`, so the node applies that option itself.
     out.extend(options.sync.then_some(MountOption::Sync));
+    out.extend(options.dir_sync.then_some(MountOption::DirSync));
+    if options.no_sym_follow {
+        out.push(MountOption::CUSTOM("nosymfollow".to_owned()));
+    }
     out
 }
 
@@ -337,6 +385,7 @@ fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<
         (true, "allow_other"),
         (options.read_only, "ro"),
         (options.sync, "sync"),
+        (options.dir_sync, "dirsync"),
     ] {
         if wanted {
             fsconfig_set_flag(&fs, flag)?;
@@ -348,6 +397,10 @@ fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<
     attributes.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, options.no_exec);
     attributes.set(MountAttrFlags::MOUNT_ATTR_NOATIME, options.no_atime);
     attributes.set(MountAttrFlags::MOUNT_ATTR_NODIRATIME, options.no_dir_atime);
+    attributes.set(
+        MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW,
+        options.no_sym_follow,
+    );
     let mount = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
     attach(&mount, dir)?;
     Ok(device)
@@ -370,4 +423,30 @@ fn attach(mount: &OwnedFd, dir: &Path) -> io::Result<()> {
         }
     }
     Ok(put(MoveMountFlags::empty())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_handover_format_has_six_options() {
+        let mut options = MountOptions::default();
+        for word in ["ro", "noatime", "allow_other", "dirsync", "nosymfollow"] {
+            assert_eq!(options.set(word), Ok(true));
+        }
+        let handover = MountHandover {
+            dir: "/m".into(),
+            options,
+            device: 1,
+            offered: 7,
+            handles: 8,
+            backings: Vec::new(),
+        };
+        let bytes = postcard::to_stdvec(&handover).unwrap();
+        assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);
+        let read: MountHandover = postcard::from_bytes(&bytes).unwrap();
+        (options.dir_sync, options.no_sym_follow) = (false, false);
+        assert_eq!(read.options, options);
+    }
 }

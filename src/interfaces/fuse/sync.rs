@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use fuser::{ReplyEmpty, Request};
+use fuser::{INodeNo, ReplyEmpty, Request};
 
 use super::FuseAdapter;
 use super::reply::reply_empty;
@@ -16,6 +16,18 @@ use crate::fs::FsResult;
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl FuseAdapter {
+    /// Makes a successful change of `dirs` durable on this node if the mount has `dirsync`. The
+    /// kernel leaves that option to the FUSE server.
+    pub(super) fn dir_sync<T>(&self, dirs: &[INodeNo], changed: FsResult<T>) -> FsResult<T> {
+        if self.shared.syncs_directories && changed.is_ok() {
+            for dir in dirs {
+                self.fs.sync_local_entries(dir.0)?;
+            }
+            self.fs.fsync_dir()?;
+        }
+        changed
+    }
+
     /// Answers an `fsync` whose local part has ended with `local`.
     pub(super) fn finish_sync(
         &self,

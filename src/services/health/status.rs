@@ -50,7 +50,7 @@ impl HealthService {
     /// Returns a warning for `cellfs status` while this node keeps nothing.
     fn describe_drain(&self) -> Option<String> {
         self.roles.is_draining(self.members.id()).then(|| {
-            let name = &self.options.name;
+            let name = self.members.argument_for(self.members.id());
             format!(
                 "this node is draining and keeps no large content; undo: cellfs drain {name} --cancel"
             )
