@@ -38,6 +38,7 @@ mod operations;
 mod ordinary_user;
 mod passthrough;
 mod posix;
+mod present;
 mod programs;
 mod pushes;
 mod race;

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 use std::thread::JoinHandle;
 
 use crate::base::commit_time::CommitTimes;
@@ -81,6 +81,7 @@ mod ref_files;
 pub mod removal;
 mod retained;
 mod separation;
+mod settle;
 pub mod size_holds;
 mod snapshot_contents;
 mod startup;
@@ -115,6 +116,7 @@ pub use ignore::LocalEntry;
 pub use level_wait::LevelWaiter;
 pub use push::RefVerdict;
 pub use push::upstream::UpstreamRelation;
+pub use settle::CloseSource;
 
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
@@ -216,6 +218,7 @@ pub struct Volume {
     #[cfg(test)]
     paused: AtomicBool,
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
+    close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
     size_holds: size_holds::SizeHolds,
     listener: Arc<dyn CommitListener>,
     level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
@@ -317,6 +320,7 @@ impl Volume {
             #[cfg(test)]
             paused: AtomicBool::new(false),
             invalidators: RwLock::default(),
+            close_sources: Mutex::default(),
             size_holds: size_holds::SizeHolds::default(),
             listener,
             level_waiter: OnceLock::new(),

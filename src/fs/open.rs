@@ -289,9 +289,13 @@ impl VolumeFs {
             i.opens = i.opens.saturating_sub(1);
             i.writers = i.writers.saturating_sub(u32::from(write));
             let last = i.opens == 0;
+            let has_closed_writes = write && i.dirty.is_some();
             // A shell closes a duplicate descriptor before writing, so only the last close means
             // that the writer is done.
             ready = i.writers == 0 && mark_flushed(&mut table, ino).unwrap_or(false);
+            if has_closed_writes {
+                table.finished.note(ino);
+            }
             if ready {
                 table.waiting.note_close(ino, Instant::now());
             }

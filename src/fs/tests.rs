@@ -35,6 +35,7 @@ mod overlay;
 mod passthrough;
 mod posix;
 mod prehash;
+mod present;
 mod previews;
 mod racing;
 mod random_ops;

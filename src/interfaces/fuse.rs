@@ -45,6 +45,7 @@ mod mount;
 mod mount_state;
 mod notify;
 mod open;
+mod releases;
 mod reply;
 mod requester;
 mod resume;
@@ -67,6 +68,8 @@ pub use resume::devices;
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Cache lifetime of relative snapshot names such as `10min`.
 const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
+/// The operation that reports the last close of a handle.
+const RELEASE: &str = "release";
 
 /// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug, Clone)]
@@ -81,6 +84,7 @@ struct FuseAdapter {
 struct SharedMountState {
     events: Arc<events::WatchEvents>,
     gate: gate::RequestGate,
+    activity: releases::WorkerActivity,
     device: busy_poll::DeviceFd,
     backings: backing::BackingRegistry,
     waiters: wait::DeferredRequestPool,
@@ -110,6 +114,7 @@ struct SharedMountState {
 struct FuseRequestGuard<'a> {
     // Drop order matters: leave the gate before busy-polling for the next request.
     _gate: gate::RequestGateGuard<'a>,
+    _activity: Option<releases::WorkerActivityGuard<'a>>,
     _timer: OperationTimer,
     _busy_poll: busy_poll::BusyPollGuard<'a>,
 }
@@ -117,6 +122,8 @@ struct FuseRequestGuard<'a> {
 impl FuseAdapter {
     fn begin_request(&self, operation: &'static str) -> FuseRequestGuard<'_> {
         FuseRequestGuard {
+            // This comes first, because entering the gate can sleep.
+            _activity: self.shared.activity.begin(operation == RELEASE),
             _gate: self.shared.gate.enter(),
             _timer: OperationTimer::start(OperationLabel::Fuse(operation)),
             _busy_poll: busy_poll::BusyPollGuard(&self.shared.device, &self.shared.gate),
@@ -132,6 +139,8 @@ impl FuseAdapter {
 impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.negotiate_capabilities(config);
+        let mount = Arc::downgrade(&self.shared);
+        self.fs.volume().add_close_source(mount);
         Ok(())
     }
 
@@ -461,7 +470,7 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("flush");
-        // ENOSYS stops further flush requests. Only the final release matters.
+        // ENOSYS stops further flush requests. Only the final release matters; see `releases`.
         reply.error(Errno::ENOSYS);
     }
 
@@ -475,7 +484,7 @@ impl Filesystem for FuseAdapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.begin_request("release");
+        let _guard = self.begin_request(RELEASE);
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }

@@ -26,6 +26,7 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
+        self.settle_for_git()?;
         Ok(self
             .publish_with(|worker, served| worker.publish_main(served))?
             .0)
@@ -106,6 +107,7 @@ impl Volume {
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> VolumeResult<Vec<RefVerdict>> {
+        self.settle_for_git()?;
         self.repo.refresh();
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;

@@ -20,6 +20,7 @@ use super::local::waiting::WaitingFiles;
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
+use super::settle::FinishedWrites;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
@@ -119,6 +120,8 @@ pub struct InodeTable {
     pub dirty: BTreeSet<InodeNumber>,
     /// The dirty inodes whose commit waits for a rename to a local name.
     pub(crate) waiting: WaitingFiles,
+    /// The dirty inodes with writes that clients must see.
+    pub(crate) finished: FinishedWrites,
     /// Number of the last journal entry when the latest commit started.
     pub last_taken_entry: u64,
     /// A batch was taken and is not in the view yet.
@@ -206,6 +209,7 @@ impl InodeTable {
             pending: Vec::new(),
             dirty: BTreeSet::new(),
             waiting: WaitingFiles::default(),
+            finished: FinishedWrites::default(),
             last_taken_entry: 0,
             has_batch_in_flight: false,
             committing: BTreeSet::new(),

@@ -17,7 +17,8 @@ use super::writer::CommitWriter;
 use crate::base::id::Oid;
 use crate::storage::git::objects::ObjectStore;
 
-/// Minimum interval between checkpoint commits created for git clients.
+/// Minimum interval between checkpoint commits created for git clients. A local commit ends the
+/// interval, because a fetch must have the writes of its own node.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The outcome of an attempt to publish the view.

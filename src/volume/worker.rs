@@ -75,7 +75,7 @@ pub(super) struct VolumeWorker<'a> {
     /// Time of the last poll of passthrough files.
     passthrough_polled_at: Instant,
     pub(super) prehash: PrehashThread,
-    /// When a fetch last caused a checkpoint commit.
+    /// When a fetch last caused a checkpoint commit, unless this node has committed since.
     pub(super) last_checkpoint: Option<Instant>,
 }
 
@@ -269,6 +269,7 @@ impl VolumeWorker<'_> {
             }
         };
         volume.set_commit_error(None);
+        self.last_checkpoint = None;
         let now = Instant::now();
         let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
         self.committed_overlays
@@ -507,6 +508,7 @@ impl CommitWriter for VolumeWorker<'_> {
         new: PreparedCommit,
     ) -> VolumeResult<()> {
         self.volume.require_commits()?;
+        self.last_checkpoint = None;
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let context = self.volume.store.commit_context();
         self.show_commit(chain::make_durable(&context, base, stage, new, coverage)?)

@@ -70,12 +70,9 @@ pub struct EditOutcome {
 /// on each other, or the disk fails.
 pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcome> {
     check_independent(request.changes.iter().map(|(change, _)| change))?;
-    for (change, _) in &request.changes {
-        // A large file that was just closed at the path must be committed first.
-        for path in [&change.path].into_iter().chain(change.destination()) {
-            drop(volume.settled_view(path));
-        }
-    }
+    let changes = request.changes.iter().map(|(change, _)| change);
+    let paths = changes.flat_map(|change| [&change.path].into_iter().chain(change.destination()));
+    volume.settle(&paths.collect::<Vec<_>>())?;
     let source = volume.clone();
     let done = volume.apply_client_changes(request.author, move |view, stage, allocate| {
         let planner = EditPlanner {

@@ -62,12 +62,17 @@ pub(super) struct DeviceFd {
 pub(super) struct BusyPollGuard<'a>(pub(super) &'a DeviceFd, pub(super) &'a RequestGate);
 
 impl DeviceFd {
-    /// Enables polling of `device` on a multi-core machine.
+    /// Sets the device, and enables busy polling on a multi-core machine.
     pub(super) fn enable_polling(&self, device: RawFd) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        if cores > 1 && self.device.set(device).is_ok() {
+        if self.device.set(device).is_ok() && cores > 1 {
             self.free_slots.store(cores, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether the kernel has a request that no worker has read yet.
+    pub(super) fn has_queued_request(&self) -> bool {
+        self.device.get().copied().is_some_and(sys::is_ready)
     }
 
     /// Polls and returns whether a request arrived.

@@ -27,7 +27,7 @@ use crate::fs::{CallerCredentials, VolumeFs};
 use crate::volume::{MountId, Volume};
 
 /// Number of FUSE worker threads per mount.
-const WORKERS: usize = 4;
+pub(super) const WORKERS: usize = 4;
 /// How long an attempt to pause a mount blocks new requests while waiting for the current requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long requests are served between attempts to pause.

@@ -57,7 +57,7 @@ impl FilesStore {
         page: ListingQuery,
     ) -> FilesResult<PathContents> {
         if at.is_none()
-            && let Some(view) = volume.view_if_settled()
+            && let Some(view) = volume.view_if_settled(&key.1)
             && let Some(contents) = self.hot_files.get(&key, &view)
         {
             return Ok(contents);

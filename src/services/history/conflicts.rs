@@ -43,7 +43,7 @@ impl HistoryService {
         let all = self
             .volumes
             .history(&v)
-            .conflicts(&history_tip(&v.view()))?;
+            .conflicts(&history_tip(&v.settled_view(&what.below)))?;
         let below = |p: &VolumePath| {
             let (p, top) = (p.as_bytes(), what.below.as_bytes());
             top.is_empty()
@@ -156,7 +156,7 @@ impl HistoryService {
     pub(crate) fn checkout(&self, what: &PathRequest) -> CommandResult<ConflictCheckout> {
         let v = self.volumes.require(what.volume.clone())?;
         let history = self.volumes.history(&v);
-        let now = history_tip(&v.view());
+        let now = history_tip(&v.settled_view(&what.path));
         let conflict: ConflictReport = convert_via_json(&history.conflict(&now, &what.path)?)?;
         let conflict = with_current_names(conflict, &self.members.names());
         let seen = history.conflict_fingerprint(&now, &what.path)?;

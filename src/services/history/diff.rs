@@ -86,7 +86,7 @@ impl HistoryService {
     pub(crate) fn diff(&self, what: &DiffCommand) -> CommandResult<DiffExport> {
         let v = self.volumes.require(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
-        let now = history_tip(&v.view());
+        let now = history_tip(&v.settled_view(&what.of.path));
         let (a, b) = (
             history.snapshot_at(&now, &what.a)?,
             history.snapshot_at(&now, &what.b)?,

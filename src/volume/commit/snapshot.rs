@@ -30,11 +30,13 @@ fn ready_inodes(volume: &Volume, table: &InodeTable, what: CommitScope) -> BTree
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
         let next = i.is_write_passthrough() && table.rewritten.contains(&i.id());
-        let is_read = what != CommitScope::Prehashed || volume.needs_prehash(i).is_none();
+        let is_forced = table.finished.is_forced(*ino);
+        let is_read =
+            is_forced || what != CommitScope::Prehashed || volume.needs_prehash(i).is_none();
         if next || i.data.len() > len_max || !is_read {
             return None;
         }
-        (all || is_due(i, now)).then_some(*ino)
+        (all || is_forced || is_due(i, now)).then_some(*ino)
     };
     table
         .dirty
@@ -129,6 +131,7 @@ pub(in crate::volume) fn take_batch(
     for ino in ready {
         take_content(volume, table, sight, ino, what, &mut batch);
     }
+    table.finished.retain_dirty(&table.dirty);
     if !batch.is_empty() {
         table.has_batch_in_flight = true;
         batch.births = table.counters.births;
@@ -217,9 +220,9 @@ fn take_content(
         table.by_id.insert(fresh, ino);
         table.writing.insert(fresh, ino);
     }
+    let may_lag = what == CommitScope::Prehashed && !table.finished.is_forced(ino);
     if let (Some((chunked_file, went_on)), Some(wrote)) = (prehashed, wrote)
-        && (!went_on
-            || (what == CommitScope::Prehashed && volume.carry_over_writes(table, ino, wrote)))
+        && (!went_on || (may_lag && volume.carry_over_writes(table, ino, wrote)))
         && let Some(w) = batch.written.last_mut()
     {
         w.prehashed = Some(chunked_file);

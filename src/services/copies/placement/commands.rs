@@ -190,6 +190,7 @@ impl PlacementService {
 
     pub(crate) fn slot_of_path(&self, request: &PathRequest) -> CommandResult<SlotReport> {
         let volume = self.volumes.require(request.volume.clone())?;
+        drop(volume.settled_view(&request.path));
         volume.flush_held()?;
         let head = self.large_file_at(&volume, &request.path);
         self.keep.scan_with_items(&volume, true)?;

@@ -67,8 +67,9 @@ fn display_path(path: &VolumePath) -> String {
 
 /// Returns the large files at or below a path. Blocking.
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAtPath>> {
+    let view = v.settled_view(path);
     v.flush_held()?;
-    let files = ViewPathResolver::new(v, &v.view()).large_files_below(path.as_bytes())?;
+    let files = ViewPathResolver::new(v, &view).large_files_below(path.as_bytes())?;
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
