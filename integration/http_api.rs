@@ -7,4 +7,5 @@ mod leader_changes;
 mod levels;
 mod listing;
 mod objects;
+mod placement;
 mod python;

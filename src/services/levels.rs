@@ -2,7 +2,7 @@
 //!
 //! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
 //! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
-//! `counting` does the counting.
+//! `counting` does the counting, and `creation` waits for a new volume.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
@@ -11,6 +11,7 @@ mod answer;
 pub mod commands;
 pub(crate) mod confirm;
 pub mod counting;
+mod creation;
 mod objects;
 pub mod reports;
 mod sync;

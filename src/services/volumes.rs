@@ -5,6 +5,7 @@
 
 mod attribute_warnings;
 pub mod commands;
+mod created;
 pub mod git_setup;
 pub(crate) mod large_file_index;
 pub(crate) mod local_paths;
@@ -12,17 +13,21 @@ mod publish;
 pub mod reports;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant};
 
+use tempfile::NamedTempFile;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use self::reports::MountStatus;
 use crate::base::config::NodeOptions;
+use crate::base::durable;
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::jobs::Jobs;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::history::VolumeHistory;
@@ -91,6 +96,31 @@ pub(crate) trait MountedFolders: Send + Sync {
 }
 
 impl VolumeService {
+    /// Starts the job that opens created volumes. The volumes on disk must be open, and no gateway
+    /// may serve yet.
+    pub(crate) fn start(self: &Arc<Self>, jobs: &Jobs) {
+        if let Err(error) = std::fs::remove_dir_all(self.uploads_dir())
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot remove the uploads of an earlier run");
+        }
+        jobs.spawn_for("volumes", self, Self::open_created);
+    }
+
+    fn uploads_dir(&self) -> PathBuf {
+        // No volume can have this name.
+        self.dir().join(".uploads")
+    }
+
+    /// Creates a temporary file for content on its way to a volume that this node lacks. Blocking.
+    pub(crate) fn create_transit_file(&self) -> io::Result<NamedTempFile> {
+        let dir = self.uploads_dir();
+        if !dir.is_dir() {
+            durable::create_dirs_with_mode(&dir, 0o700)?;
+        }
+        NamedTempFile::new_in(dir)
+    }
+
     /// Returns whether this node has a volume, or is to get it.
     pub(crate) fn stores(&self, name: &VolumeName) -> bool {
         self.get(name).is_some() || self.roles.hosts_volume(self.members.id(), name)
@@ -193,7 +223,10 @@ impl VolumeService {
                 return CommandError::failed(format!(
                     "volume {name} is not on this node; `cellfs volume list` names the nodes that store it"
                 ))
-                .hint(format!("mount it first: cellfs mount DIR --volume {name}"));
+                .hint(match self.roles.volume_hosts(&name) {
+                    Some(hosts) if hosts.private => "run the command on one of them".to_owned(),
+                    _ => format!("mount it first: cellfs mount DIR --volume {name}"),
+                });
             }
             CommandError::failed(format!("there is no volume {name} here")).hint("cellfs status")
         })

@@ -399,6 +399,7 @@ impl Services {
 
     /// Starts the jobs that rely on all volumes being open.
     pub(crate) fn start_volume_jobs(&self) {
+        self.volumes.start(&self.jobs);
         placement::start(&self.placement, &self.jobs);
         self.handover.start(&self.jobs);
         self.retention.start(&self.jobs);

@@ -131,6 +131,8 @@ fn status_of(error: &FilesError) -> StatusCode {
         E::NotApproved(_) | E::Path(P::Reserved(_)) => StatusCode::FORBIDDEN,
         E::NoVolume(_) | E::NoObject(..) | E::BeforeFirstState => StatusCode::NOT_FOUND,
         E::Path(P::NotFound(_)) => StatusCode::NOT_FOUND,
+        E::VolumeElsewhere(..) => StatusCode::NOT_FOUND,
+        E::VolumeUnreachable(..) => StatusCode::SERVICE_UNAVAILABLE,
         E::UploadStalled => StatusCode::REQUEST_TIMEOUT,
         E::Path(P::NotDirectory(_) | P::IsDirectory(_) | P::NotEmpty(_)) => StatusCode::CONFLICT,
         E::Path(P::Exists(_) | P::IntoItself(_)) => StatusCode::CONFLICT,
@@ -182,6 +184,14 @@ fn hint_for(error: &FilesError) -> String {
         E::NoVolume(name) => &format!(
             "`cellfs volume list` lists the volumes; POST /v1/files/{name}?mkdir creates it"
         ),
+        E::VolumeElsewhere(..) => {
+            "send the request there; with consistency=leader, this node passes reads and writes \
+             on to one of those nodes that takes writes"
+        }
+        E::VolumeUnreachable(name, hosts) if hosts.is_empty() => {
+            &format!("choose its nodes: cellfs volume create {name} --nodes LIST")
+        }
+        E::VolumeUnreachable(_, hosts) => &format!("start one of: {}", hosts.join(", ")),
         E::Purging(_) => "try again, or ask another node",
         E::Path(P::NotFound(_)) => {
             "list the directory; ?consistency=quorum asks other nodes, and ?at=TIME reads the past"

@@ -80,6 +80,12 @@ pub(crate) enum FilesError {
     LeaderSilent,
     #[error("there is no volume {0}")]
     NoVolume(VolumeName),
+    /// Holds the names of the volume's hosts.
+    #[error("volume {} is not on this node, but on {}", .0, .1.join(", "))]
+    VolumeElsewhere(VolumeName, Vec<String>),
+    /// Holds the names of the volume's hosts, of which there may be none.
+    #[error("volume {0} is not on this node, and no reachable node stores it")]
+    VolumeUnreachable(VolumeName, Vec<String>),
     #[error("volume {0} is removing purged content")]
     Purging(VolumeName),
     /// An entry is missing or in the way, or a condition does not hold.

@@ -58,6 +58,14 @@ pub(super) fn visibility_of(grant: &AccessGrant) -> PathVisibility {
     }
 }
 
+/// Returns whether an operation only makes the root directory, which creates the volume.
+fn creates_volume(operation: &WriteOperation) -> bool {
+    let WriteOperation::Paths(changes) = operation else {
+        return false;
+    };
+    matches!(&changes[..], [it] if it.path.is_root() && matches!(it.edit, PathEdit::MakeDirectory(_)))
+}
+
 impl FilesStore {
     pub(super) fn check_takes_writes(&self) -> FilesResult<()> {
         if self.options.read_only || self.members.is_read_only {
@@ -78,8 +86,34 @@ impl FilesStore {
             None if self.volumes.open_failures().contains_key(name) => Err(FilesError::failed(
                 format!("volume {name} cannot be opened"),
             )),
-            None => Err(FilesError::NoVolume(name.clone())),
+            None => (self.check_stored(name)).and(Err(FilesError::NoVolume(name.clone()))),
         }
+    }
+
+    /// Fails if only other nodes are to store a volume.
+    fn check_stored(&self, name: &VolumeName) -> FilesResult<()> {
+        if self.volumes.stores(name) {
+            return Ok(());
+        }
+        let hosts = self.roles.hosts_of(name);
+        let is_reachable = hosts.iter().any(|it| it.connected);
+        let mut names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
+        names.sort();
+        Err(match is_reachable {
+            true => FilesError::VolumeElsewhere(name.clone(), names),
+            false => FilesError::VolumeUnreachable(name.clone(), names),
+        })
+    }
+
+    /// Creates a file for content that is to be stored here, or passed on to a leader. Blocking.
+    fn create_temp_file(&self, name: &VolumeName) -> FilesResult<NamedTempFile> {
+        let volume = match self.volume(name) {
+            Err(FilesError::VolumeElsewhere(..)) => {
+                return Ok(self.volumes.create_transit_file()?);
+            }
+            found => found?,
+        };
+        Ok(self.volumes.large_file_index(&volume)?.create_temp_file()?)
     }
 
     /// Runs the part of an operation that may block.
@@ -105,12 +139,14 @@ impl FilesStore {
     pub(super) fn spool(&self, volume: &Arc<Volume>, body: ReceivedBody) -> FilesResult<TempPath> {
         match body {
             ReceivedBody::Spooled(path, _) => Ok(path),
-            ReceivedBody::Buffered(bytes) => {
-                let mut file = self.volumes.large_file_index(volume)?.create_temp_file()?;
-                file.as_file_mut().write_all(&bytes)?;
-                Ok(file.into_temp_path())
-            }
+            ReceivedBody::Buffered(bytes) => self.write_temp_file(volume.name(), &bytes),
         }
+    }
+
+    fn write_temp_file(&self, volume: &VolumeName, bytes: &[u8]) -> FilesResult<TempPath> {
+        let mut file = self.create_temp_file(volume)?;
+        file.as_file_mut().write_all(bytes)?;
+        Ok(file.into_temp_path())
     }
 }
 
@@ -137,11 +173,14 @@ impl FilesBackend for Arc<FilesStore> {
     ) -> FilesResult<ReplicaReport> {
         let (levels, deadline) = (&self.levels, Instant::now() + timeout);
         levels.check_level(level)?;
+        self.check_stored(volume)?;
         if let FilesSubject::Path(path) = subject {
             return Ok(levels.catch_up((volume, path), level, deadline).await?);
         }
-        let (members, copy) = (self.members.current(), |it| self.objects.copy_catalog(it));
-        Ok((levels.with_enough_members(members, (level, deadline), copy)).await)
+        let (hosts, copy) = (self.roles.hosts_of(volume), |it| {
+            self.objects.copy_catalog(it)
+        });
+        Ok((levels.with_enough_members(hosts, (level, deadline), copy)).await)
     }
 
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
@@ -158,14 +197,8 @@ impl FilesBackend for Arc<FilesStore> {
     }
 
     async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {
-        let volume = self.volume(volume)?;
-        self.on_disk(move |store| {
-            Ok(store
-                .volumes
-                .large_file_index(&volume)?
-                .create_temp_file()?)
-        })
-        .await
+        let volume = volume.clone();
+        (self.on_disk(move |store| store.create_temp_file(&volume))).await
     }
 
     async fn approve(&self, mut it: WriteProposal, body: Option<&ReceivedBody>) -> FilesResult<()> {
@@ -179,9 +212,8 @@ impl FilesBackend for Arc<FilesStore> {
             None => None,
             Some(ReceivedBody::Spooled(path, _)) => Some(path.to_path_buf()),
             Some(ReceivedBody::Buffered(bytes)) => {
-                let (volume, body) = (self.volume(&it.volume)?, bytes.clone());
-                let body = ReceivedBody::Buffered(body);
-                copy = (self.on_disk(move |store| store.spool(&volume, body))).await?;
+                let (volume, bytes) = (it.volume.clone(), bytes.clone());
+                copy = (self.on_disk(move |store| store.write_temp_file(&volume, &bytes))).await?;
                 Some(copy.to_path_buf())
             }
         };
@@ -282,6 +314,8 @@ impl FilesBackend for Arc<FilesStore> {
         operation: WriteOperation,
         mut bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt> {
+        self.check_stored(volume)?;
+        let is_creation = creates_volume(&operation);
         let done = match operation {
             WriteOperation::Paths(changes) => {
                 let turn = self.leaders.turn_for(volume, &changes, demand).await?;
@@ -303,11 +337,10 @@ impl FilesBackend for Arc<FilesStore> {
             }
         };
         let (mut receipt, started) = (done.receipt, Instant::now());
-        let deadline = started + demand.timeout;
-        receipt.replicas = (self
-            .levels
-            .confirm(&done.claim, demand.level, deadline, None))
-        .await;
+        if is_creation && self.volumes.record_creation(volume).await? {
+            self.levels.await_hosts(volume).await;
+        }
+        receipt.replicas = self.levels.confirm_write(&done.claim, demand).await;
         receipt.waited = started.elapsed();
         // A repeated deletion is refused only once the absence has reached the level.
         done.missing

@@ -89,6 +89,9 @@ impl LevelService {
         if !entry.is_in(name) {
             return Err(CommandError::failed("the object is in another volume"));
         }
+        if !self.volumes.stores(name) {
+            return Err(CommandError::failed("the volume is for other nodes"));
+        }
         let name = name.clone();
         let volume = self.blocking(move |this| this.volumes.open(&name)).await?;
         self.objects.merge_catalog(vec![entry]).await?;
@@ -148,22 +151,31 @@ impl LevelService {
         claim.items.iter().map(state).collect()
     }
 
-    /// Returns the item of a version. A replaced version has the owners of its successor.
+    /// Returns the item of a version. A replaced version has the owners of its successor. The
+    /// volume must have been scanned since the version arrived. Blocking.
     pub(crate) fn item_of_version(
         &self,
-        volume: &Volume,
+        volume: &Arc<Volume>,
         path: &[u8],
         head: &Oid,
     ) -> VolumeResult<Option<StoredItem>> {
         if !self.passes.is_active() {
             return Ok(None);
         }
-        if let Some(item) = self.keep.item_by_head(volume, head)? {
-            return Ok(Some(item));
+        let mut version = *head;
+        loop {
+            if let Some(item) = self.keep.item_by_head(volume, &version)? {
+                return Ok(Some(item));
+            }
+            let path = VolumePath::new(path).ok();
+            let successor = path.and_then(|path| self.placement.large_file_at(volume, &path));
+            match successor.filter(|it| *it != version) {
+                Some(successor) => version = successor,
+                None => return Ok(None),
+            }
+            // An unlisted successor would seem to have no number, and so to be for every node.
+            self.keep.scan_now(volume)?;
         }
-        let path = VolumePath::new(path).ok();
-        let successor = path.and_then(|path| self.placement.large_file_at(volume, &path));
-        successor.map_or(Ok(None), |head| self.keep.item_by_head(volume, &head))
     }
 
     fn object_state(

@@ -66,5 +66,6 @@ impl LevelService {
             this.locate(volume.name(), &of.path).await
         });
         table.add(self, Self::change_object);
+        table.add(self, Self::create_volume);
     }
 }

@@ -11,14 +11,15 @@ use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
-use super::counting::{ReplicaState, ReplicaTally};
+use super::counting::{ExpectedKeepers, ReplicaState, ReplicaTally};
 use super::reports::ReplicaReport;
 use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use super::{
     LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking,
 };
 use crate::base::config::KeepPolicy;
-use crate::base::consistency::ConsistencyLevel;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::interrupt;
 use crate::base::path::VolumePath;
@@ -48,7 +49,7 @@ struct ConfirmProgress {
 impl ConfirmProgress {
     fn report(&self, level: ConsistencyLevel, members: &[MemberInfo]) -> ReplicaReport {
         let count = self.tally.count();
-        let reached = self.tally.is_reached() || !level.waits();
+        let reached = self.tally.is_reached();
         let reason = |node| {
             let reason = self.reasons.get(&node).copied().unwrap_or(REASON_SILENT);
             (!reached && self.tally.is_lacking(node)).then_some(reason)
@@ -98,6 +99,21 @@ impl LevelService {
         })
     }
 
+    /// Like [`Self::confirm`], for a write that this node has just made durable.
+    pub(crate) async fn confirm_write(
+        self: &Arc<Self>,
+        claim: &ReplicaClaim,
+        demand: ConsistencyDemand,
+    ) -> ReplicaReport {
+        let deadline = Instant::now() + demand.timeout;
+        let mut report = self.confirm(claim, demand.level, deadline, None).await;
+        if demand.level == ConsistencyLevel::Lazy {
+            // The tally misses the copy of a guest, and a copy that has already gone to its owners.
+            report.durable = report.durable.max(1);
+        }
+        report
+    }
+
     /// Waits until every item of a claim has reached the level, or until the deadline. Reports the
     /// item that has spread least.
     pub(crate) async fn confirm(
@@ -142,16 +158,11 @@ impl LevelService {
             _ => self.replica_states(&claim).await,
         };
         tally.record(self.members.id(), &own);
-        if !level.waits() {
-            let others = ids.iter().copied().filter(|it| *it != self.members.id());
-            for (node, states) in self.assume_states(others.collect(), &claim).await {
-                tally.record(node, &states);
-            }
-        }
+        tally.set_expected(self.expect_keepers(&claim).await);
         let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
         let progress = Mutex::new(ConfirmProgress { tally, reasons });
         let report = || lock(&progress).report(level, &members);
-        let mut asking: FuturesUnordered<_> = (ids.iter().filter(|_| level.waits()))
+        let mut asking: FuturesUnordered<_> = (ids.iter())
             .map(|node| self.ask_until_durable(*node, &claim, &progress))
             .collect();
         let is_reached = || lock(&progress).tally.is_reached();
@@ -182,75 +193,79 @@ impl LevelService {
             let may_own = self.passes.is_active() && tally.could_stand_in(node);
             (tally.is_lacking(node) || may_own) && !tally.is_reached()
         };
-        let mut is_assumed = false;
+        let is_denying = || lock(progress).tally.is_denying(node);
         while is_open() {
             let answer = match node == self.members.id() {
                 true => Ok(self.replica_states(claim).await),
                 false => self.members.call(node, &**claim).await,
             };
-            let states = match &answer {
-                Ok(states) => Some(states.clone()),
-                Err(_) if std::mem::replace(&mut is_assumed, true) => None,
-                Err(_) => self.assume_states(vec![node], claim).await.remove(&node),
-            };
             {
                 let mut progress = lock(progress);
-                progress.tally.record(node, &states.unwrap_or_default());
+                match &answer {
+                    Ok(states) => progress.tally.record(node, states),
+                    Err(_) => progress.tally.record_absence(node),
+                }
                 let reason = answer.as_ref().err().copied().map(describe_failure);
                 (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
             }
+            if is_open() && is_denying() {
+                // The member may have declined the item, which its claims then say.
+                self.placement.refresh_claims().await;
+                let expected = self.expect_keepers(claim).await;
+                lock(progress).tally.set_expected(expected);
+            }
             match (is_open(), is_lacking()) {
                 (true, false) => sleep(OWNER_RECHECK_DELAY).await,
-                (true, true) if answer.is_err() => sleep(RETRY_DELAY).await,
+                (true, true) if answer.is_err() || is_denying() => sleep(RETRY_DELAY).await,
                 _ => {}
             }
         }
     }
 
-    /// Judges by the layout, or else by their gossiped `--keep` and tags, which items members are to
-    /// keep, for members that are not asked or cannot answer. Their pins are unknown.
-    async fn assume_states(
-        self: &Arc<Self>,
-        nodes: Vec<NodeId>,
-        claim: &Arc<ReplicaClaim>,
-    ) -> BTreeMap<NodeId, Vec<ReplicaState>> {
+    /// Judges by the layout, or else by their gossiped `--keep` and tags, which members are to keep
+    /// each item. Their pins are unknown. An empty list expects everything of every member.
+    async fn expect_keepers(self: &Arc<Self>, claim: &Arc<ReplicaClaim>) -> Vec<ExpectedKeepers> {
         if (claim.items.iter()).all(|item| matches!(item, ReplicaItem::Commits)) {
-            return BTreeMap::new();
+            return Vec::new();
         }
         let claim = claim.clone();
-        let assumed = self.blocking(move |this| {
+        let expected = self.blocking(move |this| {
             let volume = this.volumes.require(Some(claim.volume.clone()))?;
-            let (gossip, view) = (this.members.require_peers()?.states(), volume.view());
+            let (peers, view) = (this.members.require_peers()?, volume.view());
             let mut paths = ViewPathResolver::new(&volume, &view);
-            let owners = this.owners_of_items(&volume, &claim.items)?;
-            let mut assumed = BTreeMap::new();
-            for node in nodes {
-                let gossiped = |key| gossip.get(&node).and_then(|state| state.get(key));
+            let mut keeps = |node: NodeId, item: &ReplicaItem| {
+                let gossiped = |key: &str| match node == this.members.id() {
+                    true => peers.own_state(key),
+                    false => peers.state_value(node, key),
+                };
                 let policy = gossiped(tags::KEY_KEEPS);
-                let is = |wanted: KeepPolicy| policy == Some(&wanted.to_string());
-                let own_tags = tags::parse(gossiped(tags::KEY).map_or("", String::as_str));
-                let keeps_all =
-                    !(is(KeepPolicy::Pinned) || is(KeepPolicy::Tagged) || is(KeepPolicy::None));
-                let mut keeps = |item: &ReplicaItem| match item {
+                let is = |wanted: KeepPolicy| policy == Some(wanted.to_string());
+                match item {
                     ReplicaItem::Commits => true,
                     ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => true,
                     ReplicaItem::LargeFile { path, .. } if is(KeepPolicy::Tagged) => {
+                        let own_tags = tags::parse(&gossiped(tags::KEY).unwrap_or_default());
                         let wanted = paths.attribute(path, "keep").ok().flatten();
                         let wanted = tags::parse(&wanted.unwrap_or_default());
                         wanted.iter().any(|tag| own_tags.contains(tag))
                     }
-                    _ => keeps_all,
-                };
-                let state = |(item, owners): (_, &Option<Vec<NodeId>>)| match owners {
-                    Some(owners) if owners.contains(&node) => ReplicaState::Pending,
-                    None if keeps(item) => ReplicaState::Pending,
-                    _ => ReplicaState::NotKept,
-                };
-                assumed.insert(node, claim.items.iter().zip(&owners).map(state).collect());
-            }
-            Ok(assumed)
+                    _ => {
+                        !(is(KeepPolicy::Pinned) || is(KeepPolicy::Tagged) || is(KeepPolicy::None))
+                    }
+                }
+            };
+            let hosts = this.roles.hosts_of(&claim.volume);
+            let expect = |(item, owners): (&ReplicaItem, Option<Vec<NodeId>>)| ExpectedKeepers {
+                are_owners: owners.is_some(),
+                nodes: owners.unwrap_or_else(|| {
+                    let hosts = hosts.iter().map(|it| it.node);
+                    hosts.filter(|node| keeps(*node, item)).collect()
+                }),
+            };
+            let owners = this.owners_of_items(&volume, &claim.items)?;
+            Ok(claim.items.iter().zip(owners).map(expect).collect())
         });
-        assumed.await.unwrap_or_default()
+        expected.await.unwrap_or_default()
     }
 
     /// Returns the owners of each item that has a number of copies. Blocking.
@@ -259,7 +274,7 @@ impl LevelService {
         volume: &Arc<Volume>,
         items: &[ReplicaItem],
     ) -> CommandResult<Vec<Option<Vec<NodeId>>>> {
-        if !self.passes.is_active() {
+        if !self.passes.is_active() && self.roles.cell_copies() == CopyNumber::All {
             return Ok(vec![None; items.len()]);
         }
         let cell = self.placement.cell_snapshot()?;

@@ -3,7 +3,8 @@
 //! [`ReplicaTally`] decides from the members' answers whether a write has reached its level.
 //! [`rank_owners`] orders the members for a path, so that all nodes agree on its leader.
 //!
-//! Invariant: a tally counts a copy only after the holder has called the copy durable.
+//! Invariants: a tally counts a copy only after the holder has called the copy durable. A member is
+//! a keeper if it says so, if it has not answered, or if the writer's layout makes it an owner.
 
 use std::collections::BTreeMap;
 
@@ -39,12 +40,23 @@ pub struct ReplicaCount {
     pub required: usize,
 }
 
+/// The members that are to keep an item, as far as the writer can tell without asking.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpectedKeepers {
+    /// The members.
+    pub nodes: Vec<NodeId>,
+    /// Whether the layout names them. Otherwise a rule that only the member knows may exempt it.
+    pub are_owners: bool,
+}
+
 /// Collects the members' answers about a list of items.
 #[derive(Debug)]
 pub struct ReplicaTally {
     level: ConsistencyLevel,
     items: usize,
     states: BTreeMap<NodeId, Vec<ReplicaState>>,
+    /// By item. Empty while nothing is known.
+    expected: Vec<ExpectedKeepers>,
 }
 
 impl ReplicaTally {
@@ -56,7 +68,23 @@ impl ReplicaTally {
             level,
             items,
             states: members.iter().map(pending).collect(),
+            expected: Vec::new(),
         }
+    }
+
+    /// Replaces what the writer expects of each item.
+    pub fn set_expected(&mut self, expected: Vec<ExpectedKeepers>) {
+        self.expected = expected;
+    }
+
+    /// Judges a member that cannot answer by what the writer expects.
+    pub fn record_absence(&mut self, node: NodeId) {
+        let assume = |it: &ExpectedKeepers| match it.nodes.contains(&node) {
+            true => ReplicaState::Pending,
+            false => ReplicaState::NotKept,
+        };
+        let assumed: Vec<_> = self.expected.iter().map(assume).collect();
+        self.record(node, &assumed);
     }
 
     /// Records a member's state for each item. Ignores strangers and lists of a wrong length.
@@ -73,18 +101,43 @@ impl ReplicaTally {
         }
     }
 
-    fn count_item(&self, item: usize) -> ReplicaCount {
-        let count = |wanted| {
-            let states = self.states.values();
-            states.filter(|it| it.get(item) == Some(&wanted)).count()
-        };
-        let durable = count(ReplicaState::Durable);
-        let (durable, keepers) = match durable + count(ReplicaState::Pending) {
-            // Without any keeper, the holders cannot drop their copies, and so take that role.
-            0 => {
-                let holders = count(ReplicaState::Surplus);
-                (holders, holders.max(1))
+    /// Returns whether a member denies an item that the writer's layout gives it.
+    fn denies(&self, node: NodeId, item: usize, answer: ReplicaState) -> bool {
+        matches!(answer, ReplicaState::NotKept | ReplicaState::Surplus)
+            && (self.expected.get(item)).is_some_and(|it| it.are_owners && it.nodes.contains(&node))
+    }
+
+    /// Returns each member's state of an item. While the layouts of the writer and a member differ,
+    /// each of several members could leave the item to another one, so a denial counts as pending.
+    fn states_of(&self, item: usize) -> impl Iterator<Item = (NodeId, ReplicaState)> {
+        self.states.iter().filter_map(move |(node, answers)| {
+            let answer = *answers.get(item)?;
+            Some(match self.denies(*node, item, answer) {
+                true => (*node, ReplicaState::Pending),
+                false => (*node, answer),
+            })
+        })
+    }
+
+    /// With `is_final`, a pending member is a keeper only if the writer expects that.
+    fn count_item(&self, item: usize, is_final: bool) -> ReplicaCount {
+        let expected = self.expected.get(item).filter(|_| is_final);
+        let (mut durable, mut pending, mut surplus) = (0, 0, 0);
+        for (node, state) in self.states_of(item) {
+            match state {
+                ReplicaState::Durable => durable += 1,
+                ReplicaState::Pending if expected.is_none_or(|it| it.nodes.contains(&node)) => {
+                    pending += 1;
+                }
+                ReplicaState::Surplus => surplus += 1,
+                ReplicaState::Pending | ReplicaState::NotKept => {}
             }
+        }
+        let (durable, keepers) = match durable + pending {
+            // Without any keeper, the holders cannot drop their copies, and so take that role.
+            0 => (surplus, surplus.max(1)),
+            // The writer's copy stays until the keepers have theirs, and this level asks for no more.
+            keepers if self.level == ConsistencyLevel::Lazy => (durable + surplus, keepers),
             keepers => (durable, keepers),
         };
         ReplicaCount {
@@ -94,36 +147,55 @@ impl ReplicaTally {
         }
     }
 
+    fn count_worst(&self, is_final: bool) -> ReplicaCount {
+        let shortfall = |count: &ReplicaCount| count.required.saturating_sub(count.durable);
+        let counts = (0..self.items).map(|item| self.count_item(item, is_final));
+        let worst = counts.max_by_key(|it| (shortfall(it), std::cmp::Reverse(it.durable)));
+        worst.unwrap_or_else(|| self.count_item(0, is_final))
+    }
+
     /// Returns the count of the item that is furthest from the level. Needs at least one item.
+    ///
+    /// A level can be reached before all members have answered. The count then leaves out those of
+    /// them that are not expected to keep the item.
     #[must_use]
     pub fn count(&self) -> ReplicaCount {
-        let shortfall = |count: &ReplicaCount| count.required.saturating_sub(count.durable);
-        let counts = (0..self.items).map(|item| self.count_item(item));
-        let worst = counts.max_by_key(|it| (shortfall(it), std::cmp::Reverse(it.durable)));
-        worst.unwrap_or_else(|| self.count_item(0))
+        self.count_worst(self.is_reached())
     }
 
     /// Returns whether every item has reached the level.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        let count = self.count();
-        count.durable >= count.required
+        let count = self.count_worst(false);
+        self.level == ConsistencyLevel::Lazy || count.durable >= count.required
+    }
+
+    fn answers_of(&self, node: NodeId) -> impl Iterator<Item = (usize, ReplicaState)> {
+        let answers = self.states.get(&node).into_iter().flatten();
+        answers.copied().enumerate()
+    }
+
+    /// Returns whether a member denies any item that the writer's layout gives it.
+    #[must_use]
+    pub fn is_denying(&self, node: NodeId) -> bool {
+        (self.answers_of(node)).any(|(item, answer)| self.denies(node, item, answer))
     }
 
     /// Returns whether a member still lacks an item that it is to keep.
     #[must_use]
     pub fn is_lacking(&self, node: NodeId) -> bool {
-        let states = self.states.get(&node);
-        states.is_some_and(|states| states.contains(&ReplicaState::Pending))
+        self.is_denying(node)
+            || self
+                .answers_of(node)
+                .any(|it| it.1 == ReplicaState::Pending)
     }
 
     /// Returns whether a member could help by becoming the keeper of an item that another one lacks.
     #[must_use]
     pub fn could_stand_in(&self, node: NodeId) -> bool {
-        let is_awaited =
-            |item| (self.states.values()).any(|it| it.get(item) == Some(&ReplicaState::Pending));
-        let mut states = self.states.get(&node).into_iter().flatten().enumerate();
-        states.any(|(item, state)| *state != ReplicaState::Durable && is_awaited(item))
+        let is_awaited = |item| self.states_of(item).any(|it| it.1 == ReplicaState::Pending);
+        (self.answers_of(node))
+            .any(|(item, state)| state != ReplicaState::Durable && is_awaited(item))
     }
 }
 

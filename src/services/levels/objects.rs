@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
-
 use super::LevelService;
 use super::commands::{ChangeObjectCommand, ObjectChange};
 use super::reports::ReplicaReport;
@@ -48,7 +46,6 @@ impl LevelService {
             heads: Vec::new(),
             items: vec![ReplicaItem::Object(entry)],
         };
-        let deadline = Instant::now() + demand.timeout;
-        Ok(self.confirm(&claim, demand.level, deadline, None).await)
+        Ok(self.confirm_write(&claim, demand).await)
     }
 }

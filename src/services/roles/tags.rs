@@ -7,6 +7,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use tokio::sync::Notify;
+
 use crate::base::sync::lock;
 use crate::base::{durable, text_file};
 use crate::control::failure::{CommandError, CommandResult};
@@ -24,6 +26,8 @@ const TAG_BYTES_MAX: usize = 64;
 pub(crate) struct NodeTags {
     path: PathBuf,
     own: Mutex<BTreeSet<String>>,
+    /// Wakes the job that opens the volumes which a new tag brings here.
+    pub(crate) changed: Notify,
 }
 
 /// Returns an error message if the tag is invalid.
@@ -63,8 +67,8 @@ impl NodeTags {
         if let Some(why) = own.iter().find_map(|t| validation_error(t)) {
             return Err(io::Error::other(format!("{}: {why}", path.display())));
         }
-        let own = Mutex::new(own);
-        Ok(Self { path, own })
+        let (own, changed) = (Mutex::new(own), Notify::new());
+        Ok(Self { path, own, changed })
     }
 
     /// Returns the local node's tags.
@@ -94,6 +98,7 @@ impl NodeTags {
         durable::replace(&self.path, text.as_bytes(), 0o600)
             .map_err(|e| CommandError::failed(format!("cannot store the tags: {e}")))?;
         *own = tags;
+        self.changed.notify_one();
         Ok(())
     }
 }

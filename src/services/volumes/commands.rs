@@ -72,10 +72,6 @@ impl VolumeService {
         table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
         table.add_blocking(self, Self::default_branch);
         table.add_blocking(self, Self::ignored);
-        table.add(self, |this, command: CreateVolumeCommand| async move {
-            this.create_volume(command.name, &command.nodes, command.private)
-                .await
-        });
     }
 
     pub(crate) fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
@@ -132,7 +128,7 @@ impl VolumeService {
         Ok(summarize(&volume))
     }
 
-    /// Serves `cellfs volume create`.
+    /// Chooses the hosts of a volume, and has each of them open the volume.
     pub(crate) async fn create_volume(
         self: &Arc<Self>,
         name: VolumeName,
@@ -155,6 +151,7 @@ impl VolumeService {
             let name = name.clone();
             self.blocking(move |this| this.open(&name)).await?;
         }
+        self.record_creation(&name).await?;
         let mut nodes: Vec<_> = self
             .roles
             .hosts_of(&name)

@@ -68,6 +68,66 @@ fn holders_count_only_if_no_node_is_to_keep_the_item() {
     assert!(tally.is_reached());
 }
 
+/// Returns a tally of one item that `owners` own, out of three members.
+fn tally_with_owners(level: ConsistencyLevel, owners: &[NodeId]) -> ReplicaTally {
+    let mut tally = ReplicaTally::new(level, &nodes(3), 1);
+    tally.set_expected(owned_by(owners));
+    tally
+}
+
+fn owned_by(owners: &[NodeId]) -> Vec<ExpectedKeepers> {
+    vec![ExpectedKeepers {
+        nodes: owners.to_vec(),
+        are_owners: true,
+    }]
+}
+
+fn numbers(tally: &ReplicaTally) -> [usize; 3] {
+    let count = tally.count();
+    [count.durable, count.keepers, count.required]
+}
+
+#[test]
+fn the_copy_of_a_writer_that_owns_nothing_satisfies_only_lazy() {
+    let members = nodes(3);
+    for level in [ConsistencyLevel::Lazy, ConsistencyLevel::Leader] {
+        let mut tally = tally_with_owners(level, &members[1..2]);
+        tally.record(members[0], &[Surplus]);
+        if level == ConsistencyLevel::Leader {
+            assert!(!tally.is_reached());
+            tally.record(members[1], &[Durable]);
+        }
+        assert!(tally.is_reached());
+        assert_eq!(numbers(&tally), [1, 1, 1], "the silent member owns nothing");
+    }
+}
+
+#[test]
+fn an_owner_that_declines_is_awaited_until_the_layout_replaces_it() {
+    let members = nodes(3);
+    let mut tally = tally_with_owners(ConsistencyLevel::All, &members[..2]);
+    tally.record(members[0], &[Durable]);
+    tally.record(members[1], &[NotKept]);
+    tally.record(members[2], &[NotKept]);
+    assert!(!tally.is_reached() && tally.is_denying(members[1]));
+    assert!(tally.could_stand_in(members[2]));
+    tally.set_expected(owned_by(&[members[0], members[2]]));
+    assert!(!tally.is_lacking(members[1]) && tally.is_lacking(members[2]));
+    tally.record(members[2], &[Durable]);
+    assert_eq!(numbers(&tally), [2, 2, 2]);
+}
+
+#[test]
+fn all_awaits_a_member_that_may_have_a_pin_unless_it_is_absent() {
+    let members = nodes(3);
+    let mut tally = tally_with_owners(ConsistencyLevel::All, &members[..2]);
+    tally.record(members[0], &[Durable]);
+    tally.record(members[1], &[Durable]);
+    assert!(!tally.is_reached());
+    tally.record_absence(members[2]);
+    assert!(tally.is_reached());
+}
+
 #[test]
 fn owners_spread_evenly_and_only_the_keys_of_a_lost_node_move() {
     let volume: VolumeName = "cell".parse().unwrap();

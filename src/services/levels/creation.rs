@@ -1,0 +1,50 @@
+//! Serves `cellfs volume create`, and waits until the connected hosts have opened a new volume.
+//!
+//! A client can then use the volume through any of them at once. Threads: the runtime.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::LevelService;
+use super::counting::ReplicaState;
+use super::wire::{ReplicaClaim, ReplicaItem};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::timeouts;
+use crate::control::failure::CommandResult;
+use crate::services::volumes::commands::CreateVolumeCommand;
+use crate::services::volumes::reports::VolumeHostsReport;
+
+impl LevelService {
+    pub(super) async fn create_volume(
+        self: Arc<Self>,
+        command: CreateVolumeCommand,
+    ) -> CommandResult<VolumeHostsReport> {
+        let (name, nodes) = (command.name, &command.nodes);
+        let report = (self.volumes.create_volume(name, nodes, command.private)).await?;
+        self.await_hosts(&report.name).await;
+        Ok(report)
+    }
+
+    /// Waits briefly until the connected hosts have a volume. Slower hosts open the volume later.
+    pub(crate) async fn await_hosts(&self, volume: &VolumeName) {
+        let claim = &ReplicaClaim {
+            volume: volume.clone(),
+            heads: Vec::new(),
+            items: vec![ReplicaItem::Commits],
+        };
+        let ask = |host: NodeId| async move {
+            // The host delays this answer for a second.
+            let is_pending = |states: Vec<ReplicaState>| states == [ReplicaState::Pending];
+            while self.members.call(host, claim).await.is_ok_and(is_pending) {}
+        };
+        let mut hosts = self.members.connected();
+        // Release 0.1.0 opens a volume only with its first commit or object.
+        hosts.retain(|it| {
+            self.roles.hosts_volume(*it, volume) && !self.members.predates_inventory(*it)
+        });
+        let asked = join_all(hosts.into_iter().map(ask));
+        let _opened_later = timeout(timeouts::CONFIRMATION, asked).await;
+    }
+}
