@@ -1,6 +1,7 @@
 //! Mirrors of one node. `integration/cluster/observers.rs` has a cell with a partition.
 
 mod cuts;
+mod servers;
 
 use std::fs;
 use std::path::Path;
@@ -12,6 +13,9 @@ use crate::harness::mirrors::{
 };
 use crate::harness::observers::{fetch_route, wait_for_health};
 use crate::harness::{SOON, TestCluster, free_port, wait_until};
+
+/// Keeps tests from waiting for the default interval.
+const FAST: &str = "--interval=1s";
 
 fn commit_file(clone: &Path, name: &str, text: &str) -> String {
     fs::write(clone.join(name), text).expect("written");
@@ -39,7 +43,7 @@ fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
     };
 
     // The server is down at first.
-    let secret = add_mirror(&node, &[&url, "--pull", "--push"]);
+    let secret = add_mirror(&node, &[&url, "--pull", "--push", FAST]);
     wait_for_mirror(&node, "failing", "unable to connect");
     wait_for_health(&node, "yellow", &["mirror-failing"]);
     let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
@@ -75,7 +79,7 @@ fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
     assert_eq!(fetch_route(&node, "/v1/hooks/cell", &long).0, 413);
     assert_eq!(send_webhook(&node, &secret, "GitHub", "push"), 202);
     node.wait_for("outside", "1");
-    assert_eq!(add_mirror(&node, &[&url, "--pull", "--push"]), secret);
+    assert_eq!(add_mirror(&node, &[&url, "--pull", "--push", FAST]), secret);
     server_has("v2");
     for commit in [&inside, &outside] {
         git(&server, &["merge-base", "--is-ancestor", commit, "trunk"]);
@@ -94,14 +98,14 @@ fn a_mirror_pulls_merges_and_pushes_without_losing_commits() {
 
     // Commits that only the server has are never overwritten, and a conflict is reported.
     git(&outsider, &["pull", "-q", &url, "trunk"]);
-    node.cli(&["mirror", "add", &url, "--push"]);
+    node.cli(&["mirror", "add", &url, "--push", FAST]);
     wait_for_mirror(&node, "ok", "");
     let theirs = commit_file(&outsider, "a", "theirs\n");
     send("HEAD:trunk");
     commit_file(&insider, "a", "ours\n");
     git(&insider, &["push", "-q"]);
     wait_for_mirror(&node, "failing", "--pull --push");
-    node.cli(&["mirror", "add", &url, "--pull", "--push"]);
+    node.cli(&["mirror", "add", &url, "--pull", "--push", FAST]);
     wait_for_mirror(&node, "failing", "Merge conflict in a");
     assert_eq!(
         (rev(&server, "trunk"), node.read("a")),

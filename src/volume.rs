@@ -115,7 +115,7 @@ pub use export::{CloneFilter, ServedCommits};
 pub use ignore::LocalEntry;
 pub use level_wait::LevelWaiter;
 pub use push::RefVerdict;
-pub use push::upstream::UpstreamRelation;
+pub use push::upstream::{UpstreamRelation, UpstreamRewrite};
 pub use settle::CloseSource;
 
 /// Result of an operation on a volume.

@@ -6,7 +6,7 @@ use std::process::Command;
 use cellfs::services::mirrors::commands::MirrorHold;
 use cellfs::services::retention::reports::RetentionReport;
 
-use super::commit_file;
+use super::{FAST, commit_file};
 use crate::harness::git::{fsck, git, init, rev, try_git};
 use crate::harness::mirrors::{serve_git, server_repository, wait_for_mirror};
 use crate::harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
@@ -69,7 +69,7 @@ fn every_node_cuts_up_to_an_absent_server_and_no_further() {
     let (daemon, url) = (serve(), format!("git://127.0.0.1:{port}/a.git"));
     write_versions(&a, 1..=2);
     wait_converged(&[&a, &b], "cell", SOON);
-    a.cli(&["mirror", "add", &url, "--push"]);
+    a.cli(&["mirror", "add", &url, "--push", FAST]);
     wait_for_server(&a, &server, "version 2");
     for node in [&a, &b] {
         let file = node
@@ -155,7 +155,7 @@ fn new_mirror_of_a_cut_volume_works_or_is_explained() {
     write_versions(&node, 1..=3);
 
     // A mirror that has never reached its server holds everything.
-    node.cli(&["mirror", "add", &url, "--push"]);
+    node.cli(&["mirror", "add", &url, "--push", FAST]);
     node.cli(&ONE_SECOND);
     assert_eq!(wait_for_hold(&node), None);
     assert!(stores(&node, "version 1"));
@@ -170,7 +170,7 @@ fn new_mirror_of_a_cut_volume_works_or_is_explained() {
     assert!(why.contains("receive.shallowUpdate"), "{why}");
 
     git(&server, &["config", "receive.shallowUpdate", "true"]);
-    node.cli(&["mirror", "add", &url, "--push"]);
+    node.cli(&["mirror", "add", &url, "--push", FAST]);
     write_versions(&node, 4..=4);
     wait_for_server(&node, &server, "version 4");
 }

@@ -8,11 +8,15 @@ pub mod address;
 pub mod commands;
 pub(crate) mod consent;
 pub mod cut;
+mod forced;
+mod http_trace;
 pub(crate) mod positions;
 pub mod remote;
 mod round;
 pub mod schedule;
+mod tags;
 mod task;
+mod tracking;
 mod trial;
 
 use std::sync::Arc;
@@ -20,7 +24,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::address::MirrorAddress;
+use self::forced::ForcedPushDecision;
 use self::schedule::choose_workers;
+use self::tracking::ServerRecord;
+use crate::base::clock;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::ref_name;
@@ -41,6 +48,7 @@ pub(crate) use self::task::run;
 /// Mirrors in a cell. Each takes up to two gossip keys.
 const MIRRORS_MAX: usize = 64;
 const SECRET_BYTES_MAX: usize = 1024;
+const INTERVAL_S_MAX: u64 = 30 * 86_400;
 /// The value of [`ABLE_KEY`] on nodes whose cuts stop at mirrors. Release 0.1.0 gossips `1`.
 const STOPS_CUTS: &str = "2";
 
@@ -66,6 +74,19 @@ struct MirrorSetting {
     secret: SecretText,
     /// Tells the reports on this setting from those on an earlier one.
     revision: u64,
+    /// The revision of the first setting with this branch, if that is an earlier one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    since: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    interval_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    decision: Option<ForcedPushDecision>,
+}
+
+impl MirrorSetting {
+    fn since(&self) -> u64 {
+        self.since.unwrap_or(self.revision)
+    }
 }
 
 /// A setting that passed the checks.
@@ -83,6 +104,23 @@ struct MirrorReport {
     is_failing: bool,
     commit: Option<String>,
     message: Option<String>,
+    /// Whether changes of the volume wait for their push.
+    #[serde(default)]
+    is_behind: bool,
+    /// Whether the round left something out that one side should have.
+    #[serde(default)]
+    is_incomplete: bool,
+    /// Names the forced push that needs a decision.
+    dispute: Option<String>,
+    server: Option<ServerRecord>,
+}
+
+impl MirrorReport {
+    /// Returns whether the round failed with a `Retry-After` that is still in force.
+    fn is_paused(&self) -> bool {
+        let is_in_force = |server: &ServerRecord| server.retry_at_ms > clock::now_ms();
+        self.is_failing && self.server.as_ref().is_some_and(is_in_force)
+    }
 }
 
 impl ConfiguredMirror {
@@ -99,6 +137,9 @@ impl ConfiguredMirror {
         }
         if !(1..=SECRET_BYTES_MAX).contains(&setting.secret.0.len()) {
             return Err("the secret must have 1 to 1024 bytes");
+        }
+        if (setting.interval_s).is_some_and(|it| !(1..=INTERVAL_S_MAX).contains(&it)) {
+            return Err("--interval must be between 1 second and 30 days");
         }
         let hash = blake3::hash(format!("{} {address}", setting.volume).as_bytes());
         Ok(Self {
@@ -179,12 +220,23 @@ impl MirrorService {
         members
     }
 
+    fn hosts_volume(&self, node: NodeId, mirror: &ConfiguredMirror) -> bool {
+        (self.volumes.roles).hosts_volume(node, &mirror.setting.volume)
+    }
+
+    /// Returns whether only some nodes store the mirror's volume.
+    fn is_restricted(&self, mirror: &ConfiguredMirror) -> bool {
+        let hosts = self.volumes.roles.volume_hosts(&mirror.setting.volume);
+        hosts.is_some()
+    }
+
     fn mirror_workers(&self, mirror: &ConfiguredMirror, members: &[MemberInfo]) -> Vec<NodeId> {
         let is_able = |node: &NodeId| {
             self.members
                 .peers()
                 .is_some_and(|peers| peers.may_write(*node))
                 && self.gossiped(*node, ABLE_KEY).is_some()
+                && self.hosts_volume(*node, mirror)
         };
         let able = members.iter().map(|member| member.node).filter(is_able);
         let is_failing = |node| (self.mirror_report(node, mirror)).is_some_and(|it| it.is_failing);

@@ -9,8 +9,8 @@ use super::push::ReceiverSession;
 use super::worker::{VolumeWorker, reply_to};
 use super::writer::CommitWriter;
 use super::{
-    ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult,
-    WorkerRequest,
+    ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, UpstreamRewrite, Volume,
+    VolumeResult, WorkerRequest,
 };
 use crate::base::id::Oid;
 use crate::base::metrics::{OperationLabel, OperationTimer};
@@ -18,7 +18,6 @@ use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::model::record::change::RecordChange;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::Sha256;
-use crate::storage::git::objects::ObjectStore;
 
 impl Volume {
     /// Fixes the view as a commit for git clients and points the default branch at it.
@@ -160,16 +159,24 @@ impl Volume {
         })?
     }
 
-    /// Returns whether the default branch has the commit `seen`, which a server's branch had before
-    /// it moved to `tip`, although `tip` lacks that commit.
+    /// Describes the move of a server's branch from `seen` to `tip`, if the move drops commits of
+    /// the default branch. Commits up to `sent` count as the volume's own.
     ///
     /// # Errors
     /// Fails if the store does.
-    pub fn would_push_back(&self, seen: Oid, tip: Oid) -> VolumeResult<bool> {
-        Ok(seen != tip
-            && self.relation_to(seen)? == UpstreamRelation::Included
-            && self.repo.has(&tip)?
-            && !self.store.graph(&*self.repo).contains(tip, &[seen])?)
+    pub fn find_rewrite(
+        &self,
+        seen: Oid,
+        tip: Oid,
+        sent: Option<Oid>,
+    ) -> VolumeResult<Option<UpstreamRewrite>> {
+        if seen == tip
+            || !self.pushes.load_history_of(seen)?
+            || !self.pushes.load_history_of(tip)?
+        {
+            return Ok(None);
+        }
+        self.run_on_worker(move |worker| worker.push_session().find_rewrite(seen, tip, sent))?
     }
 }
 

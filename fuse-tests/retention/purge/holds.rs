@@ -195,9 +195,9 @@ fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
     wait_for_mirror(&node, "ok", "");
     send(&clean);
     assert_eq!(send_webhook(&node, &secret, "GitHub", "push"), 202);
-    wait_for_mirror(&node, "failing", "forced push");
+    node.wait_gone("key");
     let node = node.stop().start();
-    wait_for_mirror(&node, "failing", "forced push");
+    wait_for_mirror(&node, "ok", "");
     assert_eq!(rev(&server, "main"), Some(clean));
 
     node.cli(&["mirror", "remove", &url]);

@@ -47,7 +47,7 @@ impl MirrorServer {
 
     /// Adds the mirror, or starts a round if it exists.
     fn add_to(&self, cell: &Cell, node: Node) -> Reply {
-        let mut args = vec!["mirror", "add", &self.url, "--push"];
+        let mut args = vec!["mirror", "add", &self.url, "--push", "--interval=1s"];
         args.extend(self.pulls.then_some("--pull"));
         cell.run(node, &args)
     }

@@ -1,4 +1,4 @@
-//! The commands `cellfs mirror add`, `list` and `remove`.
+//! The commands `cellfs mirror add`, `list`, `accept`, `overrule` and `remove`.
 
 use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
@@ -10,11 +10,12 @@ use super::output::{
     TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
+use crate::base::duration;
 use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::StatusCommand;
 use crate::services::mirrors::commands::{
-    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand,
+    AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, ResolveMirrorCommand,
 };
 
 #[derive(Debug, Subcommand)]
@@ -23,6 +24,10 @@ pub(super) enum MirrorSubcommand {
     Add(AddMirrorArgs),
     /// List the cell's mirrors and their state
     List(OutputArgs),
+    /// Follow the forced push that stopped a mirror: the folder loses what the server has dropped
+    Accept(ResolveMirrorArgs),
+    /// Keep the commits that a forced push dropped on the server; with --push they are sent again
+    Overrule(ResolveMirrorArgs),
     /// Stop using a mirror; both sides keep their commits
     Remove {
         /// The mirror's id or URL
@@ -33,6 +38,14 @@ pub(super) enum MirrorSubcommand {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct ResolveMirrorArgs {
+    /// The mirror's id or URL
+    mirror: String,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Args)]
 #[command(group(ArgGroup::new("direction").required(true).multiple(true)))]
 pub(super) struct AddMirrorArgs {
     /// An https, http, ssh or git URL; `-` reads it from standard input, which hides a password
@@ -40,12 +53,15 @@ pub(super) struct AddMirrorArgs {
     /// Merge the server's commits and tags, after each webhook and every 5 minutes
     #[arg(long, group = "direction")]
     pull: bool,
-    /// Send the default branch and the tags after each change
+    /// Send the default branch and the tags after changes, at most once in each interval
     #[arg(long, group = "direction")]
     push: bool,
     /// The branch on the server [default: the name of the default branch]
     #[arg(long, value_name = "NAME")]
     branch: Option<String>,
+    /// The shortest time between pushes [default: 10s]; with --pull alone, the time between pulls
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    interval: Option<u64>,
     /// Read the webhook's secret from this file [default: a random secret]
     #[arg(long, value_name = "FILE", requires = "pull")]
     secret_file: Option<PathBuf>,
@@ -61,6 +77,8 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
             let change = args.show.call(&add_command(&args)?)?;
             args.show.print(&change, |it| print_change(it, "added"))
         }
+        MirrorSubcommand::Accept(args) => resolve(args, true),
+        MirrorSubcommand::Overrule(args) => resolve(args, false),
         MirrorSubcommand::Remove { mirror, show } => {
             let mirror = SecretText(mirror);
             let change = show.call(&RemoveMirrorCommand { mirror })?;
@@ -74,6 +92,16 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
             }
         }
     }
+}
+
+fn resolve(args: ResolveMirrorArgs, accepts: bool) -> CommandResult<()> {
+    let mirror = SecretText(args.mirror);
+    let change = args.show.call(&ResolveMirrorCommand { mirror, accepts })?;
+    let verb = match accepts {
+        true => "accepting the forced push on",
+        false => "overruling the forced push on",
+    };
+    args.show.print(&change, |it| print_change(it, verb))
 }
 
 fn read_first_line(input: impl Read) -> io::Result<SecretText> {
@@ -99,6 +127,7 @@ fn add_command(args: &AddMirrorArgs) -> CommandResult<AddMirrorCommand> {
         push: args.push,
         branch: args.branch.clone(),
         secret: args.secret_file.as_ref().map(read_secret).transpose()?,
+        interval_s: args.interval,
     })
 }
 

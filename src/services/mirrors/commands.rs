@@ -6,8 +6,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::address::MirrorAddress;
+use super::forced::ForcedPushDecision;
 use super::trial;
-use super::{ConfiguredMirror, MIRRORS_MAX, MirrorService, MirrorSetting, random_hex};
+use super::{
+    ConfiguredMirror, MIRRORS_MAX, MirrorReport, MirrorService, MirrorSetting, random_hex,
+};
 use crate::base::clock;
 use crate::base::id::VolumeName;
 use crate::base::secret_text::SecretText;
@@ -30,6 +33,9 @@ pub struct AddMirrorCommand {
     pub branch: Option<String>,
     /// The secret of webhooks. Without one, the mirror keeps its secret or gets a random one.
     pub secret: Option<SecretText>,
+    /// The seconds between pushes, or between pulls if the mirror does not push.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_s: Option<u64>,
 }
 command!(AddMirrorCommand, "add-mirror" => MirrorChange);
 
@@ -63,7 +69,7 @@ pub struct MirrorStatus {
     pub push: bool,
     /// The branch on the server, if one was given.
     pub branch: Option<String>,
-    /// `waiting` for the first round, `ok` or `failing`.
+    /// `waiting` for the first round or the next push, `ok`, `incomplete` or `failing`.
     pub state: String,
     /// The name of the node that works on the mirror.
     pub node: Option<String>,
@@ -104,17 +110,37 @@ pub struct RemoveMirrorCommand {
 }
 command!(RemoveMirrorCommand, "remove-mirror" => MirrorChange);
 
+/// Decides on the forced push that has stopped a mirror.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ResolveMirrorCommand {
+    /// The mirror's id or URL.
+    pub mirror: SecretText,
+    /// Whether the volume drops the commits that the server has dropped.
+    pub accepts: bool,
+}
+command!(ResolveMirrorCommand, "resolve-mirror" => MirrorChange);
+
 impl MirrorService {
     pub(super) fn mirror_status(&self, mirror: &ConfiguredMirror) -> MirrorStatus {
         let members = self.reachable_members();
         let worker = self.mirror_workers(mirror, &members).first().copied();
         let report = worker.and_then(|node| self.mirror_report(node, mirror));
+        // A node that takes over during a pause has no round of its own to report.
+        let mut others = (members.iter()).filter_map(|it| self.mirror_report(it.node, mirror));
+        let paused = others.find(MirrorReport::is_paused);
+        let report = paused.or(report);
         let state = match &report {
             None => "waiting",
             Some(report) if report.is_failing => "failing",
+            Some(report) if report.is_behind => "waiting",
+            Some(report) if report.is_incomplete => "incomplete",
             Some(_) => "ok",
         };
-        let report = report.unwrap_or_default();
+        let mut report = report.unwrap_or_default();
+        if worker.is_none() && self.is_restricted(mirror) {
+            let why = "no reachable member that may write stores the volume; start one";
+            report.message = Some(why.to_owned());
+        }
         let worker = members.into_iter().find(|it| Some(it.node) == worker);
         MirrorStatus {
             id: mirror.id.clone(),
@@ -152,23 +178,32 @@ impl MirrorService {
             branch: request.branch,
             secret: request.secret.unwrap_or(SecretText(random_hex()?)),
             revision: clock::now_ms(),
+            since: None,
+            interval_s: request.interval_s,
+            decision: None,
         };
         let mut mirror = ConfiguredMirror::check(setting).map_err(|why| {
             CommandError::usage(why)
                 .hint("for example: cellfs mirror add https://USER:TOKEN@HOST/REPO.git --push")
         })?;
-        if !request.pull {
+        if !request.pull && !self.is_restricted(&mirror) {
             // A pull creates the volume, as a push does.
             self.volumes.require(Some(mirror.setting.volume.clone()))?;
         }
         let existing = self.configured_mirrors();
         match existing.iter().find(|old| old.id == mirror.id) {
-            Some(old) if !is_secret_given => mirror.setting.secret = old.setting.secret.clone(),
+            Some(ConfiguredMirror { setting: old, .. }) => {
+                let new = &mut mirror.setting;
+                new.since = (new.branch == old.branch).then(|| old.since());
+                if !is_secret_given {
+                    new.secret = old.secret.clone();
+                }
+            }
             None if existing.len() >= MIRRORS_MAX => {
                 let what = format!("a cell has at most {MIRRORS_MAX} mirrors");
                 return Err(CommandError::failed(what).hint("cellfs mirror remove ID"));
             }
-            _ => {}
+            None => {}
         }
         let value = serde_json::to_vec(&mirror.setting).map_err(CommandError::bug)?;
         let mut change = self.store_mirror(&mirror, Some(value)).await?;
@@ -180,11 +215,36 @@ impl MirrorService {
 
     /// Removes the mirror with an id or URL.
     pub(crate) async fn remove_mirror(&self, name: SecretText) -> CommandResult<MirrorChange> {
+        self.store_mirror(&self.find_mirror(&name)?, None).await
+    }
+
+    /// Stores a decision for the worker. It holds only for the forced push that is reported now.
+    async fn resolve_mirror(&self, request: ResolveMirrorCommand) -> CommandResult<MirrorChange> {
+        let mut mirror = self.find_mirror(&request.mirror)?;
+        let mut members = self.reachable_members();
+        let workers = self.mirror_workers(&mirror, &members);
+        // While another candidate tries its first round, only the previous worker has a report.
+        members.sort_by_key(|member| workers.first() != Some(&member.node));
+        let is_working = matches!(&*self.mirror_status(&mirror).state, "ok" | "incomplete");
+        let dispute = (members.iter()).find_map(|it| self.mirror_report(it.node, &mirror)?.dispute);
+        let Some(dispute) = dispute.filter(|_| !is_working) else {
+            let what = format!("no forced push has stopped mirror {}", mirror.id);
+            return Err(CommandError::failed(what).hint("see its state: cellfs mirror list"));
+        };
+        let (setting, accepts) = (&mut mirror.setting, request.accepts);
+        setting.since = Some(setting.since());
+        setting.revision = clock::now_ms().max(setting.revision.saturating_add(1));
+        setting.decision = Some(ForcedPushDecision { dispute, accepts });
+        let value = serde_json::to_vec(setting).map_err(CommandError::bug)?;
+        self.store_mirror(&mirror, Some(value)).await
+    }
+
+    fn find_mirror(&self, name: &SecretText) -> CommandResult<ConfiguredMirror> {
         let url = MirrorAddress::parse(&name.0).map(|address| address.to_string());
         let mut mirrors = self.configured_mirrors();
         mirrors.retain(|mirror| mirror.id == name.0 || Ok(mirror.address.to_string()) == url);
         let what = match mirrors.as_slice() {
-            [mirror] => return self.store_mirror(mirror, None).await,
+            [mirror] => return Ok(mirror.clone()),
             [] => "no mirror has this id or URL",
             _ => "several volumes have a mirror with this URL",
         };
@@ -208,6 +268,9 @@ impl MirrorService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, command| async move {
             this.add_mirror(command).await
+        });
+        table.add(self, |this, command| async move {
+            this.resolve_mirror(command).await
         });
         table.add(self, |this, RemoveMirrorCommand { mirror }| async move {
             this.remove_mirror(mirror).await

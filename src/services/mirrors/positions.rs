@@ -15,7 +15,7 @@ use crate::base::id::{Oid, VolumeName};
 use crate::network::peers::MemberState;
 use crate::volume::removal::MirrorPosition;
 
-fn file_of(service: &MirrorService, mirror: &ConfiguredMirror) -> PathBuf {
+pub(super) fn file_of(service: &MirrorService, mirror: &ConfiguredMirror) -> PathBuf {
     service.options.state.join("mirrors").join(&mirror.id)
 }
 

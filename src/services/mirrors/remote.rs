@@ -7,16 +7,20 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::address::MirrorAddress;
+use super::http_trace::TracedResponse;
 use crate::base::id::Oid;
 use crate::base::process_group::OwnedProcessGroup;
 use crate::base::{durable, ref_name};
 use crate::services::volumes::git_setup;
+use crate::volume::UpstreamRewrite;
 
 /// The remote's name. Its URL is in the environment, which only the node's user can read.
 const REMOTE: &str = "mirror";
@@ -48,6 +52,13 @@ const INHERITED: [&str; 9] = [
 #[error("{0}")]
 pub struct MirrorError(pub String);
 
+impl MirrorError {
+    /// Returns whether a merge failed because the two sides conflict.
+    pub(super) fn is_conflict(&self) -> bool {
+        self.0.contains("CONFLICT (")
+    }
+}
+
 impl From<io::Error> for MirrorError {
     fn from(error: io::Error) -> Self {
         Self(error.to_string())
@@ -61,6 +72,49 @@ pub struct RemoteRefs {
     pub refs: BTreeMap<String, Oid>,
     /// The full name of the server's default branch.
     pub head: Option<String>,
+    /// The names that a volume cannot store, with unusual bytes escaped.
+    pub unusable: Vec<String>,
+}
+
+impl RemoteRefs {
+    /// Reads the output of `git ls-remote --symref`.
+    fn parse(output: &[u8]) -> Result<Self, MirrorError> {
+        let mut listed = Self::default();
+        let is_usable = |name: &&str| ref_name::check(name).is_ok();
+        for line in output.split(|byte| *byte == b'\n') {
+            let mut fields = line.splitn(2, |byte| *byte == b'\t');
+            let (Some(value), Some(name)) = (fields.next(), fields.next()) else {
+                continue;
+            };
+            if let Some(target) = value.strip_prefix(b"ref: ") {
+                if name == b"HEAD" && target.starts_with(ref_name::BRANCHES.as_bytes()) {
+                    let target = str::from_utf8(target).ok().filter(is_usable);
+                    listed.head = target.map(str::to_owned);
+                }
+            } else if let Some(name) = str::from_utf8(name).ok().filter(is_usable) {
+                let id = Oid::from_hex(value);
+                let id = id.map_err(|_| MirrorError("the repository does not use SHA-1".into()))?;
+                listed.refs.insert(name.to_owned(), id);
+            } else if name != b"HEAD" && !name.ends_with(b"^{}") {
+                listed.unusable.push(name.escape_ascii().to_string());
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Returns a list with the given refs and nothing else.
+    pub(super) fn of(refs: impl IntoIterator<Item = (String, Oid)>) -> Self {
+        Self {
+            refs: refs.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn tags(&self) -> BTreeMap<String, Oid> {
+        let mut tags = self.refs.clone();
+        tags.retain(|name, _| name.starts_with(ref_name::TAGS));
+        tags
+    }
 }
 
 /// A mirror's server, seen from one repository.
@@ -72,6 +126,8 @@ pub struct MirrorRemote<'a> {
     pub address: &'a MirrorAddress,
     /// A directory for temporary files, on the repository's file system.
     pub scratch: &'a Path,
+    /// The seconds of `Retry-After`, or zero. Once they are set, no further request is sent.
+    pub retry_after_s: Arc<AtomicU64>,
 }
 
 impl MirrorRemote<'_> {
@@ -85,21 +141,7 @@ impl MirrorRemote<'_> {
         command
             .args(["ls-remote", "--symref", REMOTE])
             .args(patterns);
-        let mut listed = RemoteRefs::default();
-        let is_usable = |name: &str| ref_name::check(name).is_ok();
-        for line in self.run(command, "", LIST_TIMEOUT).await?.lines() {
-            let (value, name) = line.split_once('\t').unwrap_or_default();
-            if let Some(target) = value.strip_prefix("ref: ") {
-                if name == "HEAD" && target.starts_with(ref_name::BRANCHES) && is_usable(target) {
-                    listed.head = Some(target.to_owned());
-                }
-            } else if is_usable(name) {
-                let id = Oid::from_hex(value.as_bytes());
-                let id = id.map_err(|_| MirrorError("the repository does not use SHA-1".into()))?;
-                listed.refs.insert(name.to_owned(), id);
-            }
-        }
-        Ok(listed)
+        RemoteRefs::parse(&self.contact(command, "", LIST_TIMEOUT).await?)
     }
 
     /// Fetches objects and their history into a directory for [`Self::install_packs`]. `have` is a
@@ -123,7 +165,7 @@ impl MirrorRemote<'_> {
             .args(have.map(|id| format!("--negotiation-tip={id}")))
             .arg(REMOTE);
         let input: String = wants.iter().map(|id| format!("{id}\n")).collect();
-        self.run(command, &input, TRANSFER_TIMEOUT).await?;
+        self.contact(command, &input, TRANSFER_TIMEOUT).await?;
         // Of a shallow repository, git fetches an incomplete history without failing.
         let mut check = self.git(Some(objects.path()));
         check.args(["rev-list", "--objects", "--quiet", "--stdin"]);
@@ -143,24 +185,91 @@ impl MirrorRemote<'_> {
         needs_base: bool,
     ) -> Result<Oid, MirrorError> {
         let objects = self.new_object_dir()?;
-        let (ours, upstream) = (ours.to_string(), upstream.to_string());
-        let git = || self.git(Some(objects.path()));
-        let mut merge = git();
+        let tree = (self.merge_trees(objects.path(), ours, upstream, needs_base)).await?;
+        self.install_commit(objects, &tree, &[ours, upstream]).await
+    }
+
+    /// Creates a commit that has the files of `ours` and the history of both commits.
+    pub(super) async fn supersede(&self, ours: Oid, upstream: Oid) -> Result<Oid, MirrorError> {
+        let (objects, tree) = (self.new_object_dir()?, format!("{ours}^{{tree}}"));
+        self.install_commit(objects, &tree, &[ours, upstream]).await
+    }
+
+    /// Creates a commit on the server's new history that has the volume's changes since the
+    /// server's old commit, and none of the dropped commits as an ancestor.
+    pub(super) async fn replay(&self, rewrite: &UpstreamRewrite) -> Result<Oid, MirrorError> {
+        let (objects, tree) = (self.new_object_dir()?, format!("{}^{{tree}}", rewrite.tip));
+        // A temporary child of the old commit sets the merge base, which git 2.39 has no flag for.
+        let theirs = (self.commit_tree(objects.path(), &tree, &[rewrite.seen])).await?;
+        let tree = (self.merge_trees(objects.path(), rewrite.ours, theirs, true)).await?;
+        let parents = [&rewrite.kept[..], &[rewrite.tip]].concat();
+        self.install_commit(objects, &tree, &parents).await
+    }
+
+    /// Merges two commits under the attributes of `ours`, as `git pull` does. Returns the tree.
+    async fn merge_trees(
+        &self,
+        objects: &Path,
+        ours: Oid,
+        theirs: Oid,
+        needs_base: bool,
+    ) -> Result<String, MirrorError> {
+        // Before version 2.43, git can merge only with the attributes of a work tree.
+        let work_tree = tempfile::tempdir_in(objects)?;
+        let git = |args: &[&str]| {
+            let mut command = self.git(Some(objects));
+            command
+                .current_dir(work_tree.path())
+                .env("GIT_WORK_TREE", work_tree.path())
+                .env("GIT_INDEX_FILE", objects.join("index"))
+                .args(args);
+            command
+        };
+        let (ours, theirs) = (ours.to_string(), theirs.to_string());
+        (self.run(git(&["read-tree", &ours]), "", TRANSFER_TIMEOUT)).await?;
+        let list = git(&["ls-files", "-z", "--", ":(glob)**/.gitattributes"]);
+        let paths = self.run_raw(list, b"", TRANSFER_TIMEOUT).await?;
+        let write = git(&["checkout-index", "-z", "--stdin"]);
+        self.run_raw(write, &paths, TRANSFER_TIMEOUT).await?;
+        let mut merge = git(&["merge-tree", "--write-tree"]);
         merge
-            .args(["merge-tree", "--write-tree"])
             .args((!needs_base).then_some("--allow-unrelated-histories"))
-            .args([&ours, &upstream]);
+            .args([&ours, &theirs]);
         let tree = self.run(merge, "", TRANSFER_TIMEOUT).await?;
-        let (mut record, message) = (git(), format!("Merge {}\n", self.address));
-        record.args(["commit-tree", "-p", &ours, "-p", &upstream, tree.trim()]);
+        Ok(tree.trim().to_owned())
+    }
+
+    async fn commit_tree(
+        &self,
+        objects: &Path,
+        tree: &str,
+        parents: &[Oid],
+    ) -> Result<Oid, MirrorError> {
+        let (mut record, message) = (self.git(Some(objects)), format!("Merge {}\n", self.address));
+        record.arg("commit-tree");
+        for parent in parents {
+            record.args(["-p", &parent.to_string()]);
+        }
+        record.arg(tree);
         let commit = self.run(record, &message, TRANSFER_TIMEOUT).await?;
-        let (mut pack, commit) = (git(), commit.trim());
+        Oid::from_hex(commit.trim().as_bytes()).map_err(|error| MirrorError(error.to_string()))
+    }
+
+    /// Commits a tree, and moves the commit with its new objects into the repository.
+    async fn install_commit(
+        &self,
+        objects: tempfile::TempDir,
+        tree: &str,
+        parents: &[Oid],
+    ) -> Result<Oid, MirrorError> {
+        let commit = self.commit_tree(objects.path(), tree, parents).await?;
+        let mut pack = self.git(Some(objects.path()));
         pack.args(["pack-objects", "-q", "--revs"])
             .arg(objects.path().join("pack/pack"));
-        let range = format!("{commit}\n^{ours}\n^{upstream}\n");
-        self.run(pack, &range, TRANSFER_TIMEOUT).await?;
+        let known: String = parents.iter().map(|id| format!("^{id}\n")).collect();
+        (self.run(pack, &format!("{commit}\n{known}"), TRANSFER_TIMEOUT)).await?;
         self.install_packs(objects).await?;
-        Oid::from_hex(commit.as_bytes()).map_err(|error| MirrorError(error.to_string()))
+        Ok(commit)
     }
 
     /// Sets refs on the server. Only the ref of `lease` may lose commits, and only if it still has
@@ -180,7 +289,7 @@ impl MirrorRemote<'_> {
                 .args(lease.map(|(name, old)| format!("--force-with-lease={name}:{old}")))
                 .arg(REMOTE)
                 .args(updates.iter().map(|(name, id)| format!("{id}:{name}")));
-            self.run(command, "", TRANSFER_TIMEOUT).await?;
+            self.contact(command, "", TRANSFER_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -258,13 +367,64 @@ impl MirrorRemote<'_> {
         command
     }
 
-    /// Runs git and returns its standard output.
-    async fn run(
+    /// Runs a git command that talks to the server, and reads the headers of an HTTP refusal.
+    async fn contact(
         &self,
         mut command: std::process::Command,
         input: &str,
         limit: Duration,
+    ) -> Result<Vec<u8>, MirrorError> {
+        self.check_not_paused()?;
+        // git redacts the credentials in its trace. On a full disk, the request goes without one.
+        let trace = std::fs::create_dir_all(self.scratch)
+            .and_then(|()| tempfile::NamedTempFile::new_in(self.scratch));
+        if let Ok(trace) = &trace {
+            command
+                .env("GIT_TRACE_CURL", trace.path())
+                .env("GIT_TRACE_CURL_NO_DATA", "1");
+        }
+        let error = match self.run_raw(command, input.as_bytes(), limit).await {
+            Ok(output) => return Ok(output),
+            Err(error) => error,
+        };
+        let trace = trace.and_then(std::fs::read).unwrap_or_default();
+        let trace = String::from_utf8_lossy(&trace);
+        let response = TracedResponse::parse(&trace);
+        if let Some(pause) = response.retry_after(SystemTime::now()) {
+            self.retry_after_s.store(pause.as_secs(), Ordering::Relaxed);
+        }
+        (self.check_not_paused()).map_err(|why| MirrorError(format!("{why}: {error}")))?;
+        Err((response.explain_redirect(self.address)).map_or(error, MirrorError))
+    }
+
+    /// Fails if the server has asked for a pause during this round.
+    fn check_not_paused(&self) -> Result<(), MirrorError> {
+        match self.retry_after_s.load(Ordering::Relaxed) {
+            0 => Ok(()),
+            seconds => Err(MirrorError(format!(
+                "the mirror waits {seconds} s, as the server asks with Retry-After"
+            ))),
+        }
+    }
+
+    /// Runs git and returns its standard output, which must not contain names.
+    async fn run(
+        &self,
+        command: std::process::Command,
+        input: &str,
+        limit: Duration,
     ) -> Result<String, MirrorError> {
+        let output = self.run_raw(command, input.as_bytes(), limit).await?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
+    }
+
+    /// Runs git and returns its standard output.
+    async fn run_raw(
+        &self,
+        mut command: std::process::Command,
+        input: &[u8],
+        limit: Duration,
+    ) -> Result<Vec<u8>, MirrorError> {
         let group = OwnedProcessGroup::new()?;
         group.adopt(&mut command);
         let mut child = Command::from(command)
@@ -278,7 +438,7 @@ impl MirrorRemote<'_> {
         let feed = async {
             if let Some(mut stdin) = stdin {
                 // If git ends early, its message says why.
-                let _ = stdin.write_all(input.as_bytes()).await;
+                let _ = stdin.write_all(input).await;
             }
             Ok(())
         };
@@ -289,8 +449,9 @@ impl MirrorRemote<'_> {
         if status.success() {
             return Ok(output);
         }
+        let output = String::from_utf8_lossy(&output);
         let conflicts = output.lines().filter(|line| line.starts_with("CONFLICT"));
-        let errors = self.address.redact(&errors);
+        let errors = self.address.redact(&String::from_utf8_lossy(&errors));
         if errors.contains("could not read Username") {
             let why = "the server needs other credentials; add the mirror again with \
                        https://USER:TOKEN@HOST/PATH";
@@ -307,7 +468,7 @@ impl MirrorRemote<'_> {
     }
 }
 
-async fn read(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+async fn read(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
         pipe.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).await?;
@@ -317,5 +478,5 @@ async fn read(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
             "the server's answer is longer than 32 MiB",
         ));
     }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }

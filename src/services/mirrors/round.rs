@@ -1,15 +1,21 @@
 //! One round of work on a mirror: list the server's refs, pull, then push.
 //!
-//! Invariant: a round never discards a commit or moves a tag on either side. The one exception is
-//! a commit on the server that a forced push has already replaced in the volume.
+//! Invariants: a round never moves a tag, and discards a commit only because a forced push has
+//! dropped it on the other side. A tag never fails a round. Only a round that may push publishes
+//! the folder's commits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use super::cut::CUT_CAUSE;
+use super::forced::ForcedPushGuard;
 use super::remote::{MirrorError, MirrorRemote, RemoteRefs};
-use super::{ConfiguredMirror, MirrorService, cut, positions};
+use super::schedule::{RoundOutcome, RoundPlan};
+use super::tags::{RefusedTags, TagBatches, TagValues};
+use super::{ConfiguredMirror, MirrorService, cut};
+use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::control::failure::CommandError;
@@ -39,41 +45,57 @@ struct PublishedRefs {
     is_cut: bool,
 }
 
+/// Where tags go.
+#[derive(Clone, Copy, Debug)]
+enum TagDirection {
+    ToCell,
+    ToServer,
+}
+
 /// Runs the rounds of one mirror, and remembers the last success.
 pub(crate) struct MirrorRound<'a> {
     service: &'a Arc<MirrorService>,
     mirror: &'a ConfiguredMirror,
     pushed: Option<PublishedRefs>,
+    refused_tags: RefusedTags,
+    retry_after_s: Arc<AtomicU64>,
+    pub(super) guard: ForcedPushGuard<'a>,
     /// The server's branch.
     pub(crate) remote_commit: Option<Oid>,
     /// What the round left out.
     pub(crate) note: Option<String>,
-    /// The volume had published an older commit than its view, so another round must follow.
+    /// Whether one side lacks something that it should have. The note says what.
+    pub(crate) is_incomplete: bool,
+    /// The server may lack something that another round can push.
     pub(crate) is_outdated: bool,
 }
 
 impl<'a> MirrorRound<'a> {
-    pub(super) fn new(service: &'a Arc<MirrorService>, mirror: &'a ConfiguredMirror) -> Self {
+    pub(super) async fn new(service: &'a Arc<MirrorService>, mirror: &'a ConfiguredMirror) -> Self {
         Self {
             service,
             mirror,
             pushed: None,
+            refused_tags: RefusedTags::default(),
+            retry_after_s: Arc::default(),
+            guard: ForcedPushGuard::load(service, mirror).await,
             remote_commit: None,
             note: None,
+            is_incomplete: false,
             is_outdated: false,
         }
     }
 
-    pub(crate) async fn run(&mut self, must_ask: bool) -> Result<(), MirrorError> {
+    pub(crate) async fn run(&mut self, plan: RoundPlan) -> Result<RoundOutcome, MirrorError> {
         let (this, setting) = (self.service, &self.mirror.setting);
-        if must_ask {
+        if plan.must_ask {
             self.wait_for_announced_heads().await;
         }
         let name = setting.volume.clone();
         let volume = this.blocking(move |this| this.volumes.open(&name)).await?;
-        let mut local = self.publish(&volume).await?;
-        if !must_ask && self.pushed.as_ref() == Some(&local) {
-            return Ok(());
+        let mut local = self.read_refs(&volume, plan.may_push).await?;
+        if !plan.must_ask && self.pushed.as_ref() == Some(&local) {
+            return Ok(RoundOutcome::Done);
         }
         let is_cut = local.is_cut;
         let explain = |error| if is_cut { cut::explain(error) } else { error };
@@ -81,29 +103,190 @@ impl<'a> MirrorRound<'a> {
             repo: volume.repo().path(),
             address: &self.mirror.address,
             scratch: &this.options.state.join("tmp"),
+            retry_after_s: self.retry_after_s.clone(),
         };
-        let listed = remote.list().await?;
+        let last_pushed = self.pushed.take();
+        let mut listed = remote.list().await?;
         let branch = self.choose_branch(&local, &listed)?;
-        let mut commit = listed.refs.get(&branch).copied();
-        if setting.pull
-            && self
-                .pull(&volume, &remote, &local, &listed, &branch)
-                .await
-                .map_err(explain)?
-        {
-            local = self.publish(&volume).await?;
+        let (mut may_push, mut outcome) = (plan.may_push, RoundOutcome::Done);
+        let pulled = self.pull_all(&volume, &remote, &local, &listed, &branch);
+        let has_pulled = pulled.await.map_err(explain)?;
+        if has_pulled {
+            // The folder may have changed during the pull, so the wait for quiet begins again.
+            if may_push && !plan.is_overdue {
+                (may_push, outcome) = (false, RoundOutcome::Deferred);
+            }
+            local = self.read_refs(&volume, may_push).await?;
+        }
+        if may_push {
+            let pushed = self.push_all(&volume, &remote, &local, &mut listed, &branch);
+            if pushed.await.map_err(explain)? {
+                outcome = RoundOutcome::Pushed;
+            }
+        }
+        let commit = listed.refs.get(&branch).copied();
+        self.describe_gaps(&volume, &local, &listed, commit).await?;
+        let is_on_server = |it: &PublishedRefs| !has_pulled && it.commit == commit;
+        let pushed = may_push.then_some(local);
+        let pushed = pushed.or_else(|| last_pushed.filter(is_on_server));
+        self.is_outdated |= pushed.is_none();
+        (self.pushed, self.remote_commit) = (pushed.filter(|_| !self.is_outdated), commit);
+        Ok(outcome)
+    }
+
+    /// Tells all nodes of a pause that the server has asked for in the last round.
+    pub(super) async fn store_pause(&mut self) {
+        let seconds = self.retry_after_s.swap(0, Ordering::Relaxed);
+        if seconds > 0 {
+            let end = clock::now_ms().saturating_add(seconds.saturating_mul(1000));
+            self.guard.tracker.update(|it| it.retry_at_ms = end).await;
+        }
+    }
+
+    /// Pulls the branch and then the new tags, as far as the mirror pulls. Returns whether anything
+    /// was new.
+    async fn pull_all(
+        &mut self,
+        volume: &Arc<Volume>,
+        remote: &MirrorRemote<'_>,
+        local: &PublishedRefs,
+        listed: &RemoteRefs,
+        branch: &str,
+    ) -> Result<bool, MirrorError> {
+        let (pulls, mut has_pulled) = (self.mirror.setting.pull, false);
+        if let Some(&tip) = listed.refs.get(branch) {
+            // A mirror that only pushes needs one pull to carry out a decision.
+            if pulls || self.guard.decision(tip).is_some() {
+                let alone = RemoteRefs::of([(branch.to_owned(), tip)]);
+                has_pulled = self.pull(volume, remote, local, &alone, branch).await?;
+                self.guard.note_pulled(tip).await;
+            } else if let Some(rewrite) = self.guard.inspect(volume, tip).await? {
+                return Err(self.guard.stop(&rewrite));
+            }
+        }
+        if pulls {
+            // The fetch of the tags must know of the new commit, or it gets the history again.
+            let local = &self.read_refs(volume, false).await?;
+            let tags = (self.refused_tags).select(&listed.tags(), &local.tags, Instant::now());
+            let taken = self.transfer_tags(volume, remote, local, tags, TagDirection::ToCell);
+            has_pulled |= !taken.await?.is_empty();
+        }
+        Ok(has_pulled)
+    }
+
+    /// Pushes the branch and the new tags, and enters them into `listed`. Returns whether the server
+    /// lacked anything.
+    async fn push_all(
+        &mut self,
+        volume: &Arc<Volume>,
+        remote: &MirrorRemote<'_>,
+        local: &PublishedRefs,
+        listed: &mut RemoteRefs,
+        branch: &str,
+    ) -> Result<bool, MirrorError> {
+        let mut offered = PublishedRefs {
+            tags: (self.refused_tags).select(&local.tags, &listed.tags(), Instant::now()),
+            ..local.clone()
+        };
+        let new_commit = (local.commit).filter(|ours| listed.refs.get(branch) != Some(ours));
+        let has_news = new_commit.is_some() || !offered.tags.is_empty();
+        let mut suspects = TagValues::new();
+        if let Err(error) = self.push(volume, remote, &offered, listed, branch).await {
+            if offered.tags.is_empty() {
+                return Err(error);
+            }
+            suspects = std::mem::take(&mut offered.tags);
+            self.push(volume, remote, &offered, listed, branch).await?;
+        }
+        if let Some(ours) = new_commit {
+            listed.refs.insert(branch.to_owned(), ours);
+            let tracker = &mut self.guard.tracker;
+            (tracker.update(|it| (it.seen, it.sent) = (new_commit, new_commit))).await;
+        }
+        let sent = self.transfer_tags(volume, remote, local, suspects, TagDirection::ToServer);
+        listed
+            .refs
+            .extend(sent.await?.into_iter().chain(offered.tags));
+        Ok(has_news)
+    }
+
+    /// Transfers as many of `tags` as the other side takes, and returns those.
+    async fn transfer_tags(
+        &mut self,
+        volume: &Arc<Volume>,
+        remote: &MirrorRemote<'_>,
+        local: &PublishedRefs,
+        tags: TagValues,
+        direction: TagDirection,
+    ) -> Result<TagValues, MirrorError> {
+        let (mut batches, mut transferred) = (TagBatches::new(tags), TagValues::new());
+        while let Some(batch) = batches.take() {
+            let result = match direction {
+                TagDirection::ToCell => {
+                    let listed = RemoteRefs::of(batch.clone());
+                    (self.pull(volume, remote, local, &listed, "").await).map(drop)
+                }
+                TagDirection::ToServer => {
+                    let offered = PublishedRefs {
+                        commit: None,
+                        tags: batch.clone(),
+                        ..local.clone()
+                    };
+                    (self.push(volume, remote, &offered, &RemoteRefs::default(), "")).await
+                }
+            };
+            match result {
+                Ok(()) => transferred.extend(batch),
+                Err(MirrorError(why)) => {
+                    // The tags are not to blame if the server has gone away.
+                    remote.list().await?;
+                    batches.refuse(batch, &mut self.refused_tags, why, Instant::now());
+                }
+            }
+        }
+        self.is_outdated |= !batches.is_finished();
+        Ok(transferred)
+    }
+
+    /// Notes what differs between the two sides after a round.
+    async fn describe_gaps(
+        &mut self,
+        volume: &Arc<Volume>,
+        local: &PublishedRefs,
+        listed: &RemoteRefs,
+        commit: Option<Oid>,
+    ) -> Result<(), MirrorError> {
+        let (setting, theirs, mut gaps) = (&self.mirror.setting, listed.tags(), Vec::new());
+        if let Some(tip) = commit.filter(|_| !setting.push) {
+            let relation = self.with_volume(volume, move |it| it.relation_to(tip));
+            if matches!(relation.await?, UpstreamRelation::Replaced(_)) {
+                gaps.push(format!(
+                    "the cell lacks the server's commit {tip}, because a forced push to the cell \
+                     replaced it; force the same push to the server"
+                ));
+            }
+        }
+        if setting.pull {
+            gaps.extend(self.refused_tags.explain(&theirs, &local.tags, "the cell"));
+            let unusable = listed.unusable.iter().filter(|name| name.starts_with(TAGS));
+            gaps.extend(unusable.map(|name| {
+                format!(
+                    "the cell lacks {name}, whose name is not UTF-8 or too long; rename the tag"
+                )
+            }));
         }
         if setting.push {
-            self.push(&volume, &remote, &local, &listed, &branch)
-                .await
-                .map_err(explain)?;
-            commit = local.commit.or(commit);
+            gaps.extend(
+                self.refused_tags
+                    .explain(&local.tags, &theirs, "the server"),
+            );
         }
-        let differs =
-            |(name, id): &(&String, &Oid)| listed.refs.get(*name).is_some_and(|it| it != *id);
-        self.note = (local.tags.iter().find(differs))
-            .map(|(name, _)| format!("{name} has another value on the server; neither is changed"));
-        (self.pushed, self.remote_commit) = (Some(local), commit);
+        self.is_incomplete = !gaps.is_empty();
+        let differs = |(name, id): &(&String, &Oid)| theirs.get(*name).is_some_and(|it| it != *id);
+        gaps.extend((local.tags.iter().filter(differs)).map(|(name, _)| {
+            format!("{name} has another value on the server; neither is changed")
+        }));
+        self.note = (!gaps.is_empty()).then(|| gaps.join(". "));
         Ok(())
     }
 
@@ -127,15 +310,20 @@ impl<'a> MirrorRound<'a> {
         Ok(done.await?)
     }
 
-    async fn publish(&mut self, volume: &Arc<Volume>) -> Result<PublishedRefs, MirrorError> {
-        let read = self.with_volume(volume, |volume| {
-            let commit = volume.publish_main()?;
+    /// Reads the volume's refs. Unless it `publishes`, the commit is the last one that was published.
+    async fn read_refs(
+        &mut self,
+        volume: &Arc<Volume>,
+        publishes: bool,
+    ) -> Result<PublishedRefs, MirrorError> {
+        let read = self.with_volume(volume, move |volume| {
+            let published = publishes.then(|| volume.publish_main()).transpose()?;
             let view = volume.view();
             let table = volume.store().ref_table(&view)?;
             let tags = table.visible.iter().filter(|it| it.0.starts_with(TAGS));
             let refs = PublishedRefs {
                 branch: volume.pushes().decided_branch()?,
-                commit,
+                commit: published.unwrap_or_else(|| volume.repo().get_ref(&table.default)),
                 tags: tags.map(|(name, tag)| (name.clone(), tag.to)).collect(),
                 is_cut: !volume.removals()?.points.is_empty(),
             };
@@ -145,7 +333,7 @@ impl<'a> MirrorRound<'a> {
             Ok((refs, is_stored == Some(false)))
         });
         let (refs, is_outdated) = read.await?;
-        self.is_outdated = is_outdated;
+        self.is_outdated |= is_outdated && publishes;
         Ok(refs)
     }
 
@@ -156,7 +344,8 @@ impl<'a> MirrorRound<'a> {
         listed: &RemoteRefs,
     ) -> Result<String, MirrorError> {
         let setting = &self.mirror.setting;
-        let has_branches = listed.refs.keys().any(|name| name.starts_with(BRANCHES));
+        let mut names = listed.refs.keys().chain(&listed.unusable);
+        let has_branches = names.any(|name| name.starts_with(BRANCHES));
         let exists = |name: &String| listed.refs.contains_key(name);
         let head = listed.head.clone().filter(exists);
         let branch = match (&setting.branch, &local.branch) {
@@ -178,7 +367,7 @@ impl<'a> MirrorRound<'a> {
 
     /// Takes the server's branch and new tags as a push. Returns whether anything was new.
     async fn pull(
-        &self,
+        &mut self,
         volume: &Arc<Volume>,
         remote: &MirrorRemote<'_>,
         local: &PublishedRefs,
@@ -214,31 +403,29 @@ impl<'a> MirrorRound<'a> {
             }
             remote.install_packs(objects).await?;
         }
-        // Another worker, or an earlier run of this node, may have had the last round.
-        let mirror = self.mirror.clone();
-        let saved = (self.service).blocking(move |this| Ok(positions::load(this, &mirror)));
-        let saved = (saved.await?).and_then(|hex| Oid::from_hex(hex.as_bytes()).ok());
-        if let Some((seen, tip)) = self.remote_commit.or(saved).zip(tip)
-            && self.mirror.setting.push
-            && (self.with_volume(volume, move |it| it.would_push_back(seen, tip))).await?
-        {
-            return Err(MirrorError(format!(
-                "a forced push has removed commit {seen} from {branch} on the server, and the \
-                 mirror would publish it again; force the same push to the cell, or add the \
-                 mirror again to keep the commit"
-            )));
-        }
-        if let Some(mut tip) = tip {
+        let target = local.branch.as_deref().unwrap_or(branch);
+        let rewrite = match tip {
+            Some(tip) => self.guard.inspect(volume, tip).await?,
+            None => None,
+        };
+        if let Some(rewrite) = rewrite {
+            let answer = self.guard.answer(remote, &rewrite, local.is_cut).await?;
+            updates.extend(answer.map(|(old, new)| RequestedRefUpdate {
+                old,
+                ..create(target, new)
+            }));
+        } else if let Some(mut tip) = tip {
             match self
                 .with_volume(volume, move |it| it.relation_to(tip))
                 .await?
             {
-                UpstreamRelation::Included | UpstreamRelation::Replaced => {}
+                UpstreamRelation::Included => {}
+                UpstreamRelation::Replaced(_) if !self.guard.is_revived(tip) => {}
                 UpstreamRelation::Unknown => {
                     let why = "the server sent no pack; it must speak git's smart protocol";
                     return Err(MirrorError(why.to_owned()));
                 }
-                UpstreamRelation::Ahead(pushes) => {
+                UpstreamRelation::Ahead(pushes) | UpstreamRelation::Replaced(pushes) => {
                     for pushed in pushes {
                         // After a cut, histories can look unrelated because their base is gone.
                         tip = remote.merge(pushed, tip, local.is_cut).await.map_err(|why| {
@@ -248,7 +435,7 @@ impl<'a> MirrorRound<'a> {
                             ))
                         })?;
                     }
-                    updates.insert(0, create(local.branch.as_deref().unwrap_or(branch), tip));
+                    updates.insert(0, create(target, tip));
                 }
             }
         }
@@ -262,6 +449,7 @@ impl<'a> MirrorRound<'a> {
         if self.service.members.is_leaving() {
             return Err(MirrorError("this node is leaving the cell".to_owned()));
         }
+        self.guard.tracker.update(|it| it.incoming = tip).await;
         let verdicts = self
             .with_volume(volume, |it| it.push(updates, false))
             .await?;
@@ -291,7 +479,7 @@ impl<'a> MirrorRound<'a> {
                     .await?
                 {
                     UpstreamRelation::Included => {}
-                    UpstreamRelation::Replaced => lease = Some((branch, theirs)),
+                    UpstreamRelation::Replaced(_) => lease = Some((branch, theirs)),
                     UpstreamRelation::Unknown if local.is_cut => {
                         return Err(MirrorError(format!(
                             "{branch} on the server has commits that the volume lacks. They are \

@@ -2,6 +2,7 @@
 //!
 //! Invariant: nodes that see the same members choose the same single worker, unless all candidates
 //! fail. After any change or webhook, a round starts later and is repeated until it succeeds.
+//! Rounds that push are an interval apart, and wait at most that long for a quiet volume.
 
 use crate::base::id::NodeId;
 
@@ -10,8 +11,13 @@ const CANDIDATES_MAX: usize = 3;
 /// The pause between rounds, which doubles with each failure.
 const PAUSE_MS: u64 = 1_000;
 const PAUSE_MS_MAX: u64 = 300_000;
-/// A mirror is pulled this often without a webhook, because webhooks get lost.
+/// The server is asked this often without a webhook, because webhooks get lost.
 const POLL_MS: u64 = 300_000;
+/// The default time between pushes. GitHub recommends at most 6 pushes a minute.
+const INTERVAL_MS: u64 = 10_000;
+/// A volume is quiet this long after its last change. A project that is being copied into the
+/// folder should get its `.gitignore` before any of its commits is published.
+const QUIET_MS: u64 = 2_000;
 
 /// Returns the members that work on a mirror: the first candidate whose last round did not fail,
 /// or else all candidates.
@@ -37,18 +43,41 @@ pub enum MirrorInput {
     Changed,
     /// Some node received a webhook.
     Hooked,
-    /// The round ended, with or without success.
-    Finished(bool),
+    /// The server wants no request for this many milliseconds.
+    Paused(u64),
+    /// The round ended.
+    Finished(RoundOutcome),
+}
+
+/// How a round ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoundOutcome {
+    /// The round succeeded without a push.
+    Done,
+    /// The round sent something to the server.
+    Pushed,
+    /// The round left its push to the next one.
+    Deferred,
+    /// The round failed.
+    Failed,
+}
+
+/// What a round is to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoundPlan {
+    /// Whether the server may have news. If not, the round ends early unless the volume has news.
+    pub must_ask: bool,
+    /// Whether the round may publish the volume's commits and push them.
+    pub may_push: bool,
+    /// Whether changes have waited for a whole interval, so that the push must not be deferred.
+    pub is_overdue: bool,
 }
 
 /// What the node does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MirrorStep {
-    /// Start a round. Unless `must_ask`, the round may end early if the volume has no news.
-    Run {
-        /// Whether the server may have news.
-        must_ask: bool,
-    },
+    /// Start a round.
+    Run(RoundPlan),
     /// Wait for an input, or until the given time.
     Wait(Option<u64>),
 }
@@ -57,21 +86,40 @@ pub enum MirrorStep {
 #[derive(Debug, Default)]
 pub struct MirrorSchedule {
     pulls: bool,
+    /// The time between pushes, if the mirror pushes.
+    interval_ms: Option<u64>,
+    poll_ms: u64,
     is_worker: bool,
-    is_changed: bool,
-    ask_at: Option<u64>,
+    /// When the wait for a quiet volume began, if the server may lack changes.
+    unsent_since: Option<u64>,
+    /// The value of `unsent_since` that the running round is to push.
+    sending_since: Option<u64>,
+    /// A round without a push must not hide that the push fails.
+    is_push_failing: bool,
+    quiet_at: u64,
+    ask_at: u64,
+    push_after: u64,
     not_before: u64,
+    paused_until: u64,
     failures: u32,
 }
 
 impl MirrorSchedule {
-    /// Starts as a node that is no worker.
+    /// Starts as a node that is no worker. Without pushes, the interval is the time between pulls.
     #[must_use]
-    pub fn new(pulls: bool) -> Self {
+    pub fn new(pulls: bool, pushes: bool, interval_ms: Option<u64>) -> Self {
         Self {
             pulls,
+            interval_ms: pushes.then(|| interval_ms.unwrap_or(INTERVAL_MS)),
+            poll_ms: interval_ms.filter(|_| !pushes).unwrap_or(POLL_MS),
             ..Self::default()
         }
+    }
+
+    /// Returns whether the last round says too little, because changes wait or the node rests.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.unsent_since.is_some() || !self.is_worker
     }
 
     /// Takes an input.
@@ -80,41 +128,75 @@ impl MirrorSchedule {
             MirrorInput::Turn(is_worker) => {
                 if is_worker && !self.is_worker {
                     // The previous worker may have left anything undone.
-                    self.ask_at = Some(now_ms);
+                    (self.ask_at, self.unsent_since) = (now_ms, None);
+                    self.handle(MirrorInput::Changed, now_ms);
                 }
                 self.is_worker = is_worker;
             }
-            MirrorInput::Changed => self.is_changed = true,
+            MirrorInput::Changed if self.interval_ms.is_some() => {
+                self.unsent_since.get_or_insert(now_ms);
+                self.quiet_at = now_ms + QUIET_MS;
+            }
+            MirrorInput::Changed => {}
             MirrorInput::Hooked => {
-                self.ask_at = Some(now_ms);
+                self.ask_at = now_ms;
                 // A webhook shows that the server is back, and may bring the fix.
                 self.not_before = self.not_before.min(now_ms + PAUSE_MS);
+                self.unsent_since = self.unsent_since.map(|since| since.min(now_ms));
             }
-            MirrorInput::Finished(true) => {
-                (self.failures, self.not_before) = (0, now_ms + PAUSE_MS);
+            MirrorInput::Paused(pause_ms) => self.paused_until = now_ms + pause_ms,
+            MirrorInput::Finished(outcome) => self.finish(outcome, now_ms),
+        }
+    }
+
+    fn finish(&mut self, outcome: RoundOutcome, now_ms: u64) {
+        let sending_since = self.sending_since.take();
+        if outcome == RoundOutcome::Failed {
+            self.not_before = now_ms + (PAUSE_MS << self.failures.min(16)).min(PAUSE_MS_MAX);
+            self.failures = self.failures.saturating_add(1);
+            self.ask_at = now_ms;
+            self.is_push_failing = sending_since.is_some();
+            if self.is_push_failing {
+                // The next attempt waits for a quiet volume afresh.
+                self.unsent_since = Some(self.not_before);
             }
-            MirrorInput::Finished(false) => {
-                self.not_before = now_ms + (PAUSE_MS << self.failures.min(16)).min(PAUSE_MS_MAX);
-                self.failures = self.failures.saturating_add(1);
-                self.ask_at = Some(now_ms);
-            }
+            return;
+        }
+        (self.failures, self.is_push_failing) = (0, false);
+        self.not_before = now_ms + PAUSE_MS;
+        match outcome {
+            RoundOutcome::Pushed => self.push_after = now_ms + self.interval_ms.unwrap_or(0),
+            RoundOutcome::Deferred => self.unsent_since = sending_since.or(self.unsent_since),
+            RoundOutcome::Done | RoundOutcome::Failed => {}
         }
     }
 
     /// Returns the next step. After `Run`, the caller must report `Finished`.
     pub fn next_step(&mut self, now_ms: u64) -> MirrorStep {
-        let due = self.is_changed.then_some(now_ms).or(self.ask_at);
-        let due = due.filter(|_| self.is_worker);
-        let due = due.map(|due| due.max(self.not_before));
-        if due.is_none_or(|due| due > now_ms) {
-            return MirrorStep::Wait(due);
+        let deadline = (self.unsent_since.zip(self.interval_ms)).map(|(since, wait)| since + wait);
+        let push_at = deadline.map_or(0, |it| it.min(self.quiet_at));
+        let push_at = push_at.max(self.push_after);
+        let due = match deadline {
+            None => self.ask_at,
+            Some(_) if self.pulls && !self.is_push_failing => self.ask_at.min(push_at),
+            Some(_) => push_at,
+        };
+        let due = due.max(self.not_before).max(self.paused_until);
+        if !self.is_worker || due > now_ms {
+            return MirrorStep::Wait(self.is_worker.then_some(due));
         }
-        let must_ask = self.ask_at.is_some_and(|at| at <= now_ms);
-        if must_ask {
-            self.ask_at = self.pulls.then_some(now_ms + POLL_MS);
+        let plan = RoundPlan {
+            must_ask: self.ask_at <= now_ms,
+            may_push: self.interval_ms.is_some() && push_at <= now_ms,
+            is_overdue: deadline.is_some_and(|it| it <= now_ms),
+        };
+        if plan.must_ask {
+            self.ask_at = now_ms + self.poll_ms;
         }
-        self.is_changed = false;
-        MirrorStep::Run { must_ask }
+        if plan.may_push {
+            self.sending_since = Some(self.unsent_since.take().unwrap_or(now_ms));
+        }
+        MirrorStep::Run(plan)
     }
 }
 
@@ -124,9 +206,51 @@ mod tests {
 
     use super::*;
 
+    /// Feeds a worker for a minute, and returns the times of the rounds with and without a push.
+    fn simulate(input_at: impl Fn(u64) -> Vec<MirrorInput>) -> (Vec<u64>, Vec<u64>) {
+        let mut schedule = MirrorSchedule::new(true, true, None);
+        let (mut pushes, mut pulls) = (Vec::new(), Vec::new());
+        schedule.handle(MirrorInput::Turn(true), 0);
+        for now in (0..=60_000).step_by(500) {
+            (input_at(now).into_iter()).for_each(|input| schedule.handle(input, now));
+            if let MirrorStep::Run(plan) = schedule.next_step(now) {
+                let (times, outcome) = match plan.may_push {
+                    true => (&mut pushes, RoundOutcome::Pushed),
+                    false => (&mut pulls, RoundOutcome::Done),
+                };
+                times.push(now);
+                schedule.handle(MirrorInput::Finished(outcome), now);
+            }
+        }
+        (pushes, pulls)
+    }
+
+    #[test]
+    fn steady_writes_are_pushed_once_an_interval_while_webhooks_pull_at_once() {
+        let (pushes, pulls) = simulate(|_| vec![MirrorInput::Changed, MirrorInput::Hooked]);
+        assert_eq!(pushes, [10_000, 21_000, 32_000, 43_000, 54_000]);
+        assert_eq!(pulls.len() + pushes.len(), 61);
+    }
+
+    #[test]
+    fn a_push_waits_for_the_end_of_a_burst_and_for_the_interval() {
+        let is_written = |now| now <= 3_000 || now == 6_000;
+        let writes = |now| Vec::from_iter(is_written(now).then_some(MirrorInput::Changed));
+        assert_eq!(simulate(writes), (vec![5_000, 15_000], vec![0]));
+    }
+
+    #[test]
+    fn nothing_shortens_the_pause_that_the_server_asks_for() {
+        let (pushes, pulls) = simulate(|now| match now {
+            0 => vec![MirrorInput::Paused(60_000)],
+            _ => vec![MirrorInput::Changed, MirrorInput::Hooked],
+        });
+        assert_eq!((pushes, pulls), (vec![60_000], vec![]));
+    }
+
     proptest! {
         /// Five nodes come and go, and lose and regain their way to the server. Once a candidate
-        /// can reach the server, the last change arrives, and then all nodes rest.
+        /// can reach the server, the last change arrives, and then only polls follow.
         #[test]
         fn one_node_delivers_the_last_change(
             steps in prop::collection::vec((0..5_usize, 0..4_u8, 0..3000_u64), 60),
@@ -134,10 +258,10 @@ mod tests {
         ) {
             let ids = [1, 2, 3, 4, 5].map(|n| NodeId([n; 32]));
             let index = |node: NodeId| usize::from(node.0[0] - 1);
-            let mut nodes = ids.map(|_| MirrorSchedule::new(false));
+            let mut nodes = ids.map(|_| MirrorSchedule::new(false, true, None));
             let (mut is_up, mut can_reach, mut is_failing) = ([true; 5], [true; 5], [false; 5]);
-            let (mut version, mut mirrored, mut now, mut last_run) = (1, 0, 0, 0);
-            let calm = [(0, 4, 0)].into_iter().chain([(0, 5, PAUSE_MS_MAX); 8]);
+            let (mut version, mut mirrored, mut now) = (1, 0, 0);
+            let calm = [(0, 4, 0)].into_iter().chain([(0, 5, PAUSE_MS_MAX); 12]);
             for (target, action, pause) in steps.into_iter().chain(calm) {
                 now += pause;
                 match action {
@@ -158,17 +282,22 @@ mod tests {
                 prop_assert!(workers.len() < 2 || workers.iter().all(|it| is_failing[index(*it)]));
                 for (at, node) in nodes.iter_mut().enumerate() {
                     node.handle(MirrorInput::Turn(workers.contains(&ids[at])), now);
-                    if let MirrorStep::Run { .. } = node.next_step(now) {
+                    if let MirrorStep::Run(plan) = node.next_step(now) {
                         prop_assert!(workers.contains(&ids[at]));
-                        (is_failing[at], last_run) = (!can_reach[at], now);
-                        mirrored = if can_reach[at] { version } else { mirrored };
-                        node.handle(MirrorInput::Finished(can_reach[at]), now);
+                        is_failing[at] = !can_reach[at];
+                        let outcome = match (can_reach[at], plan.may_push) {
+                            (true, true) => RoundOutcome::Pushed,
+                            (true, false) => RoundOutcome::Done,
+                            (false, _) => RoundOutcome::Failed,
+                        };
+                        mirrored = if outcome == RoundOutcome::Pushed { version } else { mirrored };
+                        node.handle(MirrorInput::Finished(outcome), now);
                         prop_assert!(matches!(node.next_step(now), MirrorStep::Wait(_)));
                     }
                 }
             }
             prop_assert_eq!(mirrored, version);
-            prop_assert!(last_run < now - PAUSE_MS_MAX);
+            prop_assert!(nodes.iter().any(|it| !it.is_behind() && it.ask_at == now + POLL_MS));
         }
     }
 }

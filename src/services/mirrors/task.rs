@@ -10,13 +10,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::http_trace::RETRY_AFTER_MAX;
 use super::round::MirrorRound;
-use super::schedule::{MirrorInput, MirrorSchedule, MirrorStep};
-use super::{ConfiguredMirror, MirrorReport, MirrorService, STOPS_CUTS, positions};
-use crate::base::jobs;
+use super::schedule::{MirrorInput, MirrorSchedule, MirrorStep, RoundOutcome, RoundPlan};
+use super::{ConfiguredMirror, MirrorReport, MirrorService, STOPS_CUTS, positions, tracking};
 use crate::base::jobs::Jobs;
+use crate::base::{clock, jobs};
 use crate::control::failure::CommandError;
-use crate::network::peers::{MemberState, PeerNetwork};
+use crate::network::peers::{MemberInfo, MemberState, PeerNetwork};
 use crate::services::blocking::Blocking;
 use crate::services::members::state_keys::ABLE_KEY;
 use crate::services::roles::tags;
@@ -25,7 +26,7 @@ use crate::services::roles::tags;
 const START_GRACE: Duration = Duration::from_secs(10);
 /// A task looks at changes at most this often.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// The length of a gossiped message. JSON can take six bytes for each character.
+/// The length of a gossiped message. A printable character takes up to four bytes in JSON.
 const MESSAGE_CHARS_MAX: usize = 600;
 
 /// Keeps one task for each configured mirror until the node stops. The volumes must be open.
@@ -48,6 +49,9 @@ pub(crate) async fn run(service: Arc<MirrorService>, jobs: Jobs) {
                 let _ = peers.delete_state(&running.key());
                 let _ = peers.delete_state(&running.hook_key());
                 positions::remove(&service, running);
+            }
+            if mirrors.iter().all(|it| it.id != running.id) {
+                tracking::remove(&service, running);
             }
             is_current
         });
@@ -73,7 +77,7 @@ async fn serve(
     grace_end: Instant,
 ) {
     let mut changes = service.events.subscribe();
-    let is_unheard = |member: &crate::network::peers::MemberInfo| match member.state {
+    let is_unheard = |member: &MemberInfo| match member.state {
         MemberState::Alive => peers.state_value(member.node, tags::KEY_KEEPS).is_none(),
         _ => member.state == MemberState::Unreachable,
     };
@@ -82,18 +86,37 @@ async fn serve(
     }
     let started = Instant::now();
     let now_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let mut schedule = MirrorSchedule::new(mirror.setting.pull);
-    let mut round = MirrorRound::new(&service, &mirror);
-    let (mut last_heads, mut last_hooks) = (None, BTreeMap::new());
-    let mut saved_commit = None;
+    let (setting, mut settings) = (&mirror.setting, service.settings.watch());
+    let interval_ms = setting.interval_s.map(|seconds| seconds * 1000);
+    let mut schedule = MirrorSchedule::new(setting.pull, setting.push, interval_ms);
+    let mut round = MirrorRound::new(&service, &mirror).await;
+    let (mut last_heads, mut last_hooks, mut last_retry_at) = (None, BTreeMap::new(), 0);
+    let (mut saved_commit, mut report) = (None, None::<MirrorReport>);
     loop {
         changes.mark_unchanged();
+        settings.mark_unchanged();
+        if setting.push {
+            let name = setting.volume.clone();
+            let heads = service
+                .blocking(move |service| Ok(service.volumes.get(&name).map(|it| it.view().heads)));
+            let heads = heads.await.ok().flatten();
+            if std::mem::take(&mut round.is_outdated) || heads != last_heads {
+                last_heads = heads;
+                schedule.handle(MirrorInput::Changed, now_ms());
+            }
+        }
+        let members = service.reachable_members();
+        if let Some(report) = &mut report {
+            report.is_behind = schedule.is_behind();
+            publish_report(&peers, &mirror, report);
+        } else {
+            decline_unless_host(&service, &peers, &mirror, &members);
+        }
         if let Some(MirrorReport { commit, .. }) = positions::last_success(&service, &mirror)
             && saved_commit.replace(commit.clone()).as_ref() != Some(&commit)
         {
             save_position(&service, mirror.clone(), commit).await;
         }
-        let members = service.reachable_members();
         let is_worker = service
             .mirror_workers(&mirror, &members)
             .contains(&service.members.id());
@@ -104,39 +127,81 @@ async fn serve(
             {
                 schedule.handle(MirrorInput::Hooked, now_ms());
             }
-        }
-        if is_worker && mirror.setting.push {
-            let name = mirror.setting.volume.clone();
-            let heads = service
-                .blocking(move |service| Ok(service.volumes.get(&name).map(|it| it.view().heads)));
-            let heads = heads.await.ok().flatten();
-            if heads != last_heads || round.is_outdated {
-                last_heads = heads;
-                schedule.handle(MirrorInput::Changed, now_ms());
+            let other = service.mirror_report(member.node, &mirror);
+            if let Some(record) = other.and_then(|it| it.server).filter(|_| !member.read_only) {
+                round.guard.tracker.merge(record).await;
             }
         }
+        let retry_at = round.guard.tracker.record().retry_at_ms;
+        if std::mem::replace(&mut last_retry_at, retry_at) != retry_at {
+            let pause = retry_at.saturating_sub(clock::now_ms());
+            let pause = pause.min(RETRY_AFTER_MAX.as_secs() * 1000);
+            schedule.handle(MirrorInput::Paused(pause), now_ms());
+        }
         match schedule.next_step(now_ms()) {
-            MirrorStep::Run { must_ask } => {
-                let result = jobs::round(round.run(must_ask)).await;
-                schedule.handle(MirrorInput::Finished(result.is_ok()), now_ms());
-                let is_failing = result.is_err();
-                let message = result.map_or_else(|error| Some(error.0), |()| round.note.clone());
-                let report = MirrorReport {
-                    revision: mirror.setting.revision,
-                    is_failing,
-                    commit: round.remote_commit.map(|id| id.to_string()),
-                    message: message.map(|text| text.chars().take(MESSAGE_CHARS_MAX).collect()),
-                };
-                publish_report(&peers, &mirror, &report);
+            MirrorStep::Run(plan) => {
+                let (outcome, next) = run_round(&mut round, plan, setting.revision).await;
+                schedule.handle(MirrorInput::Finished(outcome), now_ms());
+                report = Some(next);
             }
             MirrorStep::Wait(until) => {
                 let deadline = started + Duration::from_millis(until.unwrap_or(0));
                 tokio::select! {
                     _ = changes.changed() => sleep(LOOK_INTERVAL).await,
+                    // The hosts of the volume are a setting.
+                    Ok(()) = settings.changed() => {}
                     () = sleep_until(deadline), if until.is_some() => {}
                 }
             }
         }
+    }
+}
+
+async fn run_round(
+    round: &mut MirrorRound<'_>,
+    plan: RoundPlan,
+    revision: u64,
+) -> (RoundOutcome, MirrorReport) {
+    let (outcome, message) = match jobs::round(round.run(plan)).await {
+        Ok(outcome) => (outcome, round.note.clone()),
+        Err(error) => (RoundOutcome::Failed, Some(error.0)),
+    };
+    round.store_pause().await;
+    let shorten = |text: String| {
+        let printable = text.chars().filter(|it| !it.is_control());
+        printable.take(MESSAGE_CHARS_MAX).collect()
+    };
+    let report = MirrorReport {
+        revision,
+        is_failing: outcome == RoundOutcome::Failed,
+        commit: round.remote_commit.map(|id| id.to_string()),
+        message: message.map(shorten),
+        is_behind: false,
+        is_incomplete: round.is_incomplete,
+        dispute: round.guard.dispute.take(),
+        server: Some(round.guard.tracker.record().clone()),
+    };
+    (outcome, report)
+}
+
+/// Release 0.1.0 also ranks nodes that do not store the volume. While such a release is in the
+/// cell, those nodes report a failure, so that the turn passes to a host.
+fn decline_unless_host(
+    service: &MirrorService,
+    peers: &PeerNetwork,
+    mirror: &ConfiguredMirror,
+    members: &[MemberInfo],
+) {
+    let is_old = |member: &MemberInfo| {
+        (service.gossiped(member.node, ABLE_KEY)).is_some_and(|it| it != STOPS_CUTS)
+    };
+    if !service.hosts_volume(service.members.id(), mirror) && members.iter().any(is_old) {
+        let report = MirrorReport {
+            revision: mirror.setting.revision,
+            is_failing: true,
+            ..MirrorReport::default()
+        };
+        publish_report(peers, mirror, &report);
     }
 }
 

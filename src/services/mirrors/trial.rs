@@ -40,7 +40,7 @@ pub(super) async fn check_against_cut(
         change.mirror = service.mirror_status(mirror);
     }
     change.note = match &change.mirror.message {
-        _ if change.mirror.state == "ok" => None,
+        _ if matches!(&*change.mirror.state, "ok" | "incomplete") => None,
         Some(why) if is_caused_by_cut(why) && is_new => {
             service.store_mirror(mirror, None).await?;
             return Err(CommandError::failed(format!(

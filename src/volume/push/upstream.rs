@@ -15,10 +15,28 @@ pub enum UpstreamRelation {
     Unknown,
     /// The default branch contains the commit.
     Included,
-    /// The default branch contained the commit until a forced push.
-    Replaced,
+    /// The default branch contained the commit until a forced push. A push that brings the commit
+    /// back must also contain these pushes.
+    Replaced(Vec<Oid>),
     /// The commit has news. A push of it must also contain these earlier pushes.
     Ahead(Vec<Oid>),
+}
+
+/// A forced push in another repository that dropped commits of the default branch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpstreamRewrite {
+    /// The other repository's commit before the forced push.
+    pub seen: Oid,
+    /// Its commit now.
+    pub tip: Oid,
+    /// Whether the volume had one of the dropped commits before the other repository did.
+    pub drops_own: bool,
+    /// Whether the default branch contains `tip` already.
+    pub is_rewind: bool,
+    /// A commit of the default branch that contains `seen` and every push to the volume.
+    pub ours: Oid,
+    /// The latest commits below `ours` that `tip` lacks and that build on no dropped commit.
+    pub kept: Vec<Oid>,
 }
 
 impl PushReceiver {
@@ -59,14 +77,61 @@ impl ReceiverSession<'_> {
         let content = [self.export.content_behind(commit)?];
         let heads = view.head_ids();
         // The record commits reach everything that the volume ever had.
-        if !replaced.is_empty()
+        let is_replaced = !replaced.is_empty()
             && graph.range(&content, &heads)?.is_empty()
-            && (graph.range(&content, &tips)?.iter()).any(|id| replaced.contains(id))
-        {
-            return Ok(UpstreamRelation::Replaced);
-        }
+            && (graph.range(&content, &tips)?.iter()).any(|id| replaced.contains(id));
         let missing = graph.range(&tips, &[commit])?;
         tips.retain(|tip| missing.contains(tip));
-        Ok(UpstreamRelation::Ahead(tips))
+        Ok(match is_replaced {
+            true => UpstreamRelation::Replaced(tips),
+            false => UpstreamRelation::Ahead(tips),
+        })
+    }
+
+    /// Describes the move of another repository from `seen` to `tip`, if the move drops commits of
+    /// the default branch. Commits up to `sent` count as the volume's own.
+    pub(in crate::volume) fn find_rewrite(
+        &mut self,
+        seen: Oid,
+        tip: Oid,
+        sent: Option<Oid>,
+    ) -> VolumeResult<Option<UpstreamRewrite>> {
+        self.drop_replaced_history()?;
+        let view = self.store.view();
+        let graph = self.store.graph(&*view.stage);
+        let dropped = graph.range(&[seen], &[tip])?;
+        if dropped.is_empty() || !self.is_on_default_branch(&view, seen)? {
+            return Ok(None);
+        }
+        let drops_own = match sent {
+            Some(sent) if graph.is_commit(sent)? => {
+                graph.range(&[seen], &[tip, sent])?.len() < dropped.len()
+            }
+            // A cut has removed `sent`, and only commits after the cut can be dropped.
+            _ => false,
+        };
+        let mut known = self.pushed_tips(&view)?;
+        known.push(seen);
+        let ours = match graph.independent(&known)?[..] {
+            [only] => only,
+            _ => self.export_current_view()?.1.unwrap_or(seen),
+        };
+        let (mut tainted, mut clean) = (HashSet::<Oid>::from_iter(dropped), Vec::new());
+        for id in graph.range(&[ours], &[tip])?.into_iter().rev() {
+            let parents = graph.node(id)?.parents;
+            if tainted.contains(&id) || parents.iter().any(|it| tainted.contains(it)) {
+                tainted.insert(id);
+            } else {
+                clean.push(id);
+            }
+        }
+        Ok(Some(UpstreamRewrite {
+            seen,
+            tip,
+            drops_own,
+            is_rewind: graph.contains(ours, &[tip])?,
+            ours,
+            kept: graph.independent(&clean)?,
+        }))
     }
 }

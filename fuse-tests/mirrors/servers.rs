@@ -1,0 +1,204 @@
+//! Mirrors whose servers rewrite their branch, refuse tags or ask for a pause.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use super::{FAST, commit_file};
+use crate::harness::git::{fsck, git, init, rev, try_git};
+use crate::harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
+use crate::harness::observers::BackgroundProcess;
+use crate::harness::{RunningNode, SOON, TestCluster, free_port, wait_until};
+
+/// A node, a git server, and a developer's clone of that server.
+struct MirrorLab {
+    node: RunningNode,
+    server: PathBuf,
+    work: PathBuf,
+    url: String,
+    _daemon: BackgroundProcess,
+    lab: TestCluster,
+}
+
+impl MirrorLab {
+    fn start() -> Self {
+        let (lab, port) = (TestCluster::new(), free_port());
+        Self {
+            node: lab.first("n1"),
+            server: server_repository(&lab, "main"),
+            work: init(lab.path("work")),
+            url: format!("git://127.0.0.1:{port}/a.git"),
+            _daemon: serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port),
+            lab,
+        }
+    }
+
+    fn force(&self, commit: &str) {
+        let refspec = format!("{commit}:refs/heads/main");
+        git(&self.work, &["push", "-qf", &self.url, &refspec]);
+    }
+
+    /// Adds the mirror, which starts a round, and waits for a state. Returns the mirror's id.
+    fn round(&self, flags: &[&str], state: &str, text: &str) -> String {
+        add_mirror(&self.node, &[&[&self.url, FAST], flags].concat());
+        wait_for_mirror(&self.node, state, text).id
+    }
+
+    fn wait_for_server(&self, spec: &str) {
+        let is_there = || rev(&self.server, spec).is_some();
+        wait_until(SOON, is_there, || self.node.cli(&["mirror", "list"]));
+    }
+
+    fn clone_cell(&self, name: &str) -> PathBuf {
+        let url = self.node.url("cell");
+        git(&self.lab.path(""), &["clone", "-q", &url, name]);
+        self.lab.path(name)
+    }
+}
+
+const BOTH: [&str; 2] = ["--pull", "--push"];
+
+#[needs::fuse]
+#[test]
+fn a_pull_follows_a_rollback_and_its_reversal_and_keeps_the_cells_work() {
+    let it = MirrorLab::start();
+    let good = commit_file(&it.work, "release", "good");
+    let bad = commit_file(&it.work, "release", "bad");
+    it.force(&bad);
+    it.round(&["--pull"], "ok", "");
+    it.node.write("folder", "1");
+    it.node.wait_committed();
+    for (commit, text) in [(&good, "good"), (&bad, "bad")] {
+        it.force(commit);
+        it.node.wait_for("release", text);
+        assert!(it.node.has("folder", "1"));
+    }
+
+    let insider = it.clone_cell("insider");
+    commit_file(&insider, "pushed", "1");
+    git(&insider, &["push", "-q"]);
+    it.force(&good);
+    it.node.wait_for("release", "good");
+    assert!(it.node.has("folder", "1") && it.node.has("pushed", "1"));
+    assert!(!git(&it.clone_cell("later"), &["rev-list", "HEAD"]).contains(&bad));
+    fsck(&it.node.repo("cell"));
+}
+
+#[needs::fuse]
+#[test]
+fn a_removed_secret_stays_away_and_dropped_writes_need_a_decision() {
+    let it = MirrorLab::start();
+    let clean = commit_file(&it.work, "code", "1");
+    it.force(&commit_file(&it.work, "secret", "1"));
+    let id = it.round(&BOTH, "ok", "");
+    assert!(!it.node.try_cli(&["mirror", "accept", &id]).status.success());
+    it.force(&clean);
+    it.round(&BOTH, "ok", "");
+    assert!(!it.node.at("secret").exists());
+    it.node.write("own", "1");
+    it.wait_for_server("main:own");
+    assert!(!git(&it.server, &["log", "--name-only", "main"]).contains("secret"));
+    wait_for_mirror(&it.node, "ok", "");
+
+    // The server is restored from a backup, and gets a new commit.
+    git(&it.work, &["reset", "-q", "--hard", &clean]);
+    let restored = commit_file(&it.work, "newer", "1");
+    it.force(&restored);
+    it.round(&BOTH, "failing", &format!("cellfs mirror overrule {id}"));
+    assert_eq!(rev(&it.server, "main").as_ref(), Some(&restored));
+    it.node.cli(&["mirror", "overrule", &id]);
+    wait_for_mirror(&it.node, "ok", "");
+    assert!(rev(&it.server, "main:own").is_some() && it.node.has("newer", "1"));
+
+    // A decision applies once, and a mirror that only pushes stops as well.
+    it.force(&restored);
+    it.round(
+        &["--push"],
+        "failing",
+        &format!("cellfs mirror accept {id}"),
+    );
+    it.node.write("unsent", "1");
+    it.node.cli(&["mirror", "accept", &id]);
+    it.wait_for_server("main:unsent");
+    assert!(rev(&it.server, "main:own").is_none() && !it.node.at("own").exists());
+}
+
+#[needs::fuse]
+#[test]
+fn bad_tags_stop_neither_the_branch_nor_other_tags() {
+    let it = MirrorLab::start();
+    let first = commit_file(&it.work, "a", "1");
+    it.force(&first);
+    let latin1 = OsStr::from_bytes(b"refs/tags/caf\xe9");
+    fs::write(it.server.join(latin1), format!("{first}\n")).expect("written");
+    let hook = it.server.join("hooks/pre-receive");
+    fs::create_dir_all(it.server.join("hooks")).expect("created");
+    fs::write(&hook, "#!/bin/sh\n! grep protected\n").expect("written");
+    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("executable");
+    it.round(&BOTH, "incomplete", r"refs/tags/caf\xe9");
+
+    let insider = it.clone_cell("insider");
+    assert_eq!(git(&insider, &["tag"]), "");
+    commit_file(&insider, "b", "1");
+    let tags = ["HEAD:refs/tags/protected", "HEAD:refs/tags/v1"];
+    git(
+        &insider,
+        &[&["push", "-q", "origin", "HEAD"], &tags[..]].concat(),
+    );
+    wait_for_mirror(&it.node, "incomplete", "server lacks refs/tags/protected");
+    assert!(rev(&it.server, "main:b").is_some() && rev(&it.server, "v1").is_some());
+}
+
+#[needs::fuse]
+#[test]
+fn a_merge_follows_the_attributes() {
+    let it = MirrorLab::start();
+    fs::create_dir(it.work.join("d")).expect("created");
+    commit_file(&it.work, "d/.gitattributes", "log merge=union\n");
+    it.force(&commit_file(&it.work, "d/log", "first\n"));
+    it.round(&["--pull"], "ok", "");
+    let insider = it.clone_cell("insider");
+    commit_file(&insider, "d/log", "first\ncell\n");
+    assert!(try_git(&insider, &["push", "-q"]).status.success());
+    it.force(&commit_file(&it.work, "d/log", "first\nserver\n"));
+    it.node.wait_for("d/log", "first\ncell\nserver\n");
+}
+
+#[needs::fuse]
+#[test]
+fn only_a_host_of_the_volume_works_and_all_nodes_obey_retry_after() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(3);
+    let hosts = format!("{},{}", nodes[0].name(), nodes[1].name());
+    nodes[0].cli(&["volume", "create", "few", "--nodes", &hosts]);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let (sender, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let _ = sender.send(head);
+            let _ = stream.write_all(b"HTTP/1.1 429 Busy\r\nRetry-After: 600\r\n\r\n");
+        }
+    });
+    // The ranking depends on the URL.
+    for number in 0..8 {
+        let url = format!("http://{address}/{number}.git");
+        add_mirror(&nodes[0], &[&url, "--pull", "--volume", "few"]);
+    }
+    for _ in 0..8 {
+        requests.recv_timeout(SOON).expect("a request");
+    }
+    let more = requests.recv_timeout(Duration::from_secs(3));
+    assert!(more.is_err(), "{more:?}");
+    wait_for_mirror(&nodes[2], "failing", "waits 600 s");
+    assert!(!nodes[2].repo("few").exists());
+}
