@@ -31,6 +31,7 @@ mod layout;
 mod links;
 mod listing;
 mod local_paths;
+mod mirror_lfs;
 mod mirrors;
 mod monitoring;
 mod mounts;

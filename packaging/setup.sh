@@ -43,6 +43,21 @@ promtool_alone() (
     as_root install -m 755 usr/bin/promtool /usr/local/bin/promtool
 )
 
+# Debian has no Gitea. Without micromamba, the test of mirrors against Gitea is skipped.
+gitea_from_conda() {
+    if command -v gitea >/dev/null || ! command -v micromamba >/dev/null; then return; fi
+    local tools=${CARGO_HOME:-$HOME/.cargo}
+    say "Gitea: installing it in $tools/cellfs-gitea"
+    if ! micromamba create -q -y -p "$tools/cellfs-gitea" --override-channels -c conda-forge 'gitea=1.25'; then
+        say "Gitea: conda-forge did not deliver it, so its test is skipped"
+        return
+    fi
+    mkdir -p "$tools/bin"
+    ln -sfn "$tools/cellfs-gitea/bin/gitea" "$tools/bin/"
+    # Tests that were compiled without Gitea stay skipped until this file changes.
+    touch testkit/needs/src/lib.rs
+}
+
 rust() {
     export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
     if ! command -v cargo >/dev/null; then
@@ -60,6 +75,7 @@ if [ "${1-}" = --for-tests ]; then
     packages "${to_run[@]}" "${to_build[@]}" "${to_test[@]}"
     command -v promtool >/dev/null || promtool_alone
     rust
+    gitea_from_conda
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do
         if ! command -v "${tool%@*}" >/dev/null; then
             say "$tool: building it for $(id -un)"

@@ -10,6 +10,7 @@ pub(crate) mod consent;
 pub mod cut;
 mod forced;
 mod http_trace;
+mod lfs;
 pub(crate) mod positions;
 pub mod remote;
 mod round;
@@ -37,8 +38,10 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers::{MemberInfo, MemberState};
 use crate::services::approval::ApprovalService;
 use crate::services::events::EventService;
+use crate::services::inventory::InventoryService;
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::{ABLE_KEY, HOOK_PREFIX, MIRROR_PREFIX};
+use crate::services::objects::ObjectService;
 use crate::services::replication::ReplicationService;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::VolumeService;
@@ -58,6 +61,8 @@ pub(crate) struct MirrorService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) inventory: Arc<InventoryService>,
     pub(crate) events: Arc<EventService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) replication: Arc<ReplicationService>,

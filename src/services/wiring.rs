@@ -218,7 +218,8 @@ impl Services {
                 options, members, tokens, roles, volumes, objects, levels, leaders, approval
             ] hot_files: Default::default())));
             let mirrors = service!(MirrorService [
-                options, members, settings, volumes, events, approval, replication
+                options, members, settings, volumes, events, approval, replication, objects,
+                inventory
             ]);
 
             let presence = service!(PresenceTracker [

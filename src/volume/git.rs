@@ -3,18 +3,23 @@
 //! [`super::push`] decides pushes, and [`super::publish`] serves fetches. Each request here does its
 //! slow part on the caller's thread, and then hands the rest to the worker.
 
+use std::collections::HashSet;
+
 use super::error::VolumeError;
+use super::export::read_pointer;
 use super::publish::PublishOutcome;
 use super::push::ReceiverSession;
+use super::view::View;
 use super::worker::{VolumeWorker, reply_to};
 use super::writer::CommitWriter;
 use super::{
     ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, UpstreamRewrite, Volume,
     VolumeResult, WorkerRequest,
 };
-use crate::base::id::Oid;
+use crate::base::id::{FileId, Oid};
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
+use crate::base::stamp::Dot;
 use crate::model::record::change::RecordChange;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::Sha256;
@@ -139,6 +144,55 @@ impl Volume {
         verdict
     }
 
+    /// Returns the blobs of the git-lfs pointers that the folder shows in place of files.
+    ///
+    /// # Errors
+    /// Fails if the store does.
+    pub fn pointers_in_folder(&self) -> VolumeResult<Vec<Oid>> {
+        // A push answers before the worker has promoted its pointers.
+        self.run_on_worker(|_| ())?;
+        let files = self.pointer_files(&self.view())?;
+        Ok(files.into_iter().map(|(_, _, blob)| blob).collect())
+    }
+
+    /// Converts those pointers into large files, if the node has their content as a container.
+    ///
+    /// # Errors
+    /// Fails if the store or the journal does.
+    pub fn promote_pointers_in_folder(&self) -> VolumeResult<()> {
+        let before = self.view();
+        let mut files = self.pointer_files(&before)?;
+        self.run_on_worker(move |worker| {
+            worker.commit(false)?;
+            let (v, mut changed) = (worker.volume, HashSet::new());
+            v.store
+                .visit_changed_records(Some(&before), &v.view(), |id, _, _| {
+                    changed.insert(id);
+                })?;
+            files.retain(|(id, _, _)| !changed.contains(id));
+            worker.promote_files(&files)
+        })??;
+        self.wait_for_invalidations();
+        Ok(())
+    }
+
+    /// Returns the files whose only version is a git-lfs pointer.
+    fn pointer_files(&self, view: &View) -> VolumeResult<Vec<(FileId, Dot, Oid)>> {
+        let (mut files, mut pointers) = (Vec::new(), Vec::new());
+        self.store
+            .visit_changed_records(None, view, |id, _, record| {
+                if let Some([version]) = record.map(|it| &it.content[..])
+                    && version.kind == FileKind::File
+                {
+                    files.push((id, version.stamp.dot(), version.blob));
+                }
+            })?;
+        for file in files {
+            pointers.extend(read_pointer(&self.repo, &file.2)?.map(|_| file));
+        }
+        Ok(pointers)
+    }
+
     /// Finds out where a commit of another repository stands.
     ///
     /// # Errors
@@ -194,9 +248,14 @@ impl VolumeWorker<'_> {
             return Ok(());
         }
         self.commit(false)?;
+        self.promote_files(&pushed)
+    }
+
+    fn promote_files(&mut self, files: &[(FileId, Dot, Oid)]) -> VolumeResult<()> {
+        let v = self.volume;
         let done = self.commit_changes(None, |_, stage, _| {
             let mut changes = Vec::new();
-            for (id, dot, blob) in &pushed {
+            for (id, dot, blob) in files {
                 if let Some(head) = v.resolve_lfs_pointer(stage, blob)? {
                     changes.push(RecordChange::Write {
                         id: *id,

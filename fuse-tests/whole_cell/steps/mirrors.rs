@@ -73,7 +73,9 @@ pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     }
     // An absent member could cut or purge without knowing of the mirror.
     let is_whole = cell.reachable_from(node) == cell.members();
-    server.must_follow |= is_first && is_whole && state.contains("ok");
+    // A git daemon takes no large files, which leaves the mirror incomplete.
+    let is_working = state.contains("ok") || state.contains("incomplete");
+    server.must_follow |= is_first && is_whole && is_working;
     cell.mirror = Some(server);
     reply.accept().map(drop)
 }

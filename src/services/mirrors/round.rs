@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::cut::CUT_CAUSE;
 use super::forced::ForcedPushGuard;
+use super::lfs::LargeFileMirror;
 use super::remote::{MirrorError, MirrorRemote, RemoteRefs};
 use super::schedule::{RoundOutcome, RoundPlan};
 use super::tags::{RefusedTags, TagBatches, TagValues};
@@ -56,6 +57,7 @@ enum TagDirection {
 pub(crate) struct MirrorRound<'a> {
     service: &'a Arc<MirrorService>,
     mirror: &'a ConfiguredMirror,
+    large_files: LargeFileMirror,
     pushed: Option<PublishedRefs>,
     refused_tags: RefusedTags,
     retry_after_s: Arc<AtomicU64>,
@@ -72,12 +74,14 @@ pub(crate) struct MirrorRound<'a> {
 
 impl<'a> MirrorRound<'a> {
     pub(super) async fn new(service: &'a Arc<MirrorService>, mirror: &'a ConfiguredMirror) -> Self {
+        let retry_after_s = Arc::<AtomicU64>::default();
         Self {
             service,
             mirror,
+            large_files: LargeFileMirror::new(service, &mirror.address, retry_after_s.clone()),
             pushed: None,
             refused_tags: RefusedTags::default(),
-            retry_after_s: Arc::default(),
+            retry_after_s,
             guard: ForcedPushGuard::load(service, mirror).await,
             remote_commit: None,
             note: None,
@@ -170,6 +174,7 @@ impl<'a> MirrorRound<'a> {
             let tags = (self.refused_tags).select(&listed.tags(), &local.tags, Instant::now());
             let taken = self.transfer_tags(volume, remote, local, tags, TagDirection::ToCell);
             has_pulled |= !taken.await?.is_empty();
+            has_pulled |= self.large_files.complete_folder(volume).await?;
         }
         Ok(has_pulled)
     }
@@ -184,6 +189,8 @@ impl<'a> MirrorRound<'a> {
         listed: &mut RemoteRefs,
         branch: &str,
     ) -> Result<bool, MirrorError> {
+        let tags = local.tags.values().copied().collect();
+        self.large_files.upload(volume, local.commit, tags).await?;
         let mut offered = PublishedRefs {
             tags: (self.refused_tags).select(&local.tags, &listed.tags(), Instant::now()),
             ..local.clone()
@@ -281,6 +288,7 @@ impl<'a> MirrorRound<'a> {
                     .explain(&local.tags, &theirs, "the server"),
             );
         }
+        gaps.extend(self.large_files.report().await?);
         self.is_incomplete = !gaps.is_empty();
         let differs = |(name, id): &(&String, &Oid)| theirs.get(*name).is_some_and(|it| it != *id);
         gaps.extend((local.tags.iter().filter(differs)).map(|(name, _)| {
@@ -446,6 +454,9 @@ impl<'a> MirrorRound<'a> {
         let proposal = proposal.with_refs(&updates, volume.repo().path(), None);
         let verdict = self.service.approval.before_accept(&proposal).await;
         verdict.map_err(|why| MirrorError(format!("--before-accept refuses the pull: {why}")))?;
+        let tips = updates.iter().filter_map(|it| it.new).collect();
+        let known = local.tags.values().copied().chain(local.commit).collect();
+        self.large_files.download(volume, tips, known).await?;
         if self.service.members.is_leaving() {
             return Err(MirrorError("this node is leaving the cell".to_owned()));
         }

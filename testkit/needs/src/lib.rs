@@ -4,6 +4,8 @@
 //! early counts as passed. These attributes therefore read their switch during compilation. Cargo
 //! rebuilds the test programs, but not the library, when a switch changes.
 
+use std::path::PathBuf;
+
 use proc_macro::{TokenStream, TokenTree};
 
 /// Skips the test under `CELLFS_NO_FUSE=1`. Stands above `#[test]`.
@@ -18,17 +20,32 @@ pub fn namespaces(_arguments: TokenStream, test: TokenStream) -> TokenStream {
     skip_under("CELLFS_NO_NETNS", test)
 }
 
+/// Skips the test unless `gitea` is in `PATH` or among cargo's programs. Stands above `#[test]`.
+#[proc_macro_attribute]
+pub fn gitea(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let cargo = variable("CARGO_HOME").or_else(|| Some(variable("HOME")?.join(".cargo")));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut dirs = std::env::split_paths(&path).chain(cargo.map(|it| it.join("bin")));
+    let is_missing = !dirs.any(|dir| dir.join("gitea").exists());
+    skip_if(is_missing, "gitea is not installed", String::new(), test)
+}
+
 fn skip_under(switch: &str, test: TokenStream) -> TokenStream {
+    // `option_env!` tells cargo that the build depends on the variable.
+    let prefix = format!("const _: Option<&str> = option_env!({switch:?});");
+    let is_off = std::env::var_os(switch).is_some_and(|value| value == "1");
+    skip_if(is_off, &format!("{switch}=1"), prefix, test)
+}
+
+fn skip_if(is_off: bool, reason: &str, mut prefix: String, test: TokenStream) -> TokenStream {
     // The compiler expands attributes from the top, and `#[test]` sees no later `#[ignore]`.
     assert!(
         has_attribute(&test, "test"),
         "this attribute must stand above #[test]"
     );
-    // `option_env!` tells cargo that the build depends on the variable.
-    let mut prefix = format!("const _: Option<&str> = option_env!({switch:?});");
-    let is_off = std::env::var_os(switch).is_some_and(|value| value == "1");
     if is_off && !has_attribute(&test, "ignore") {
-        prefix += &format!("#[ignore = \"{switch}=1\"]");
+        prefix += &format!("#[ignore = {reason:?}]");
     }
     let mut expanded: TokenStream = prefix.parse().expect("valid tokens");
     expanded.extend(test);

@@ -1,0 +1,224 @@
+//! Large files travel through mirrors: to Gitea, to another cell, over ssh, and not over `git://`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use serde_json::json;
+use testkit::noise;
+
+use crate::harness::git::{git, rev};
+use crate::harness::mirrors::{add_mirror, serve_git, server_repository, wait_for_mirror};
+use crate::harness::observers::BackgroundProcess;
+use crate::harness::{RunningNode, SOON, TestCluster, free_port, run, tool, wait_until};
+
+/// Just above the threshold for large files.
+const LARGE: usize = (4 << 20) + 1;
+
+fn commit(node: &RunningNode, path: &str, bytes: &[u8]) {
+    node.write(path, bytes);
+    node.wait_committed();
+}
+
+fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
+    let is_equal = || fs::read(node.at(path)).is_ok_and(|it| it == bytes);
+    wait_until(SOON, is_equal, || {
+        path.to_owned() + &node.cli(&["mirror", "list"])
+    });
+}
+
+/// Starts Gitea with the user `anna:a-password`.
+fn start_gitea(lab: &TestCluster, port: u16) -> BackgroundProcess {
+    let (dir, user) = (lab.dir("gitea"), run(Command::new("id").arg("-un")));
+    let settings = format!(
+        "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\nRUN_USER = {user}\n\
+         [server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {port}\n\
+         ROOT_URL = http://127.0.0.1:{port}/\n\
+         DISABLE_SSH = true\nOFFLINE_MODE = true\nLFS_START_SERVER = true\n\
+         [database]\nDB_TYPE = sqlite3\n\
+         [security]\nINSTALL_LOCK = true\nPASSWORD_HASH_ALGO = pbkdf2_v1\n\
+         [webhook]\nALLOWED_HOST_LIST = loopback\n\
+         [cron.update_checker]\nENABLED = false\n"
+    );
+    fs::write(dir.join("app.ini"), settings).expect("written");
+    let gitea = |words: &str| {
+        let mut command = Command::new(tool("gitea"));
+        command
+            .env("HOME", &dir)
+            .env("GITEA_WORK_DIR", &dir)
+            .arg("--config")
+            .arg(dir.join("app.ini"))
+            .args(words.split(' '));
+        command
+    };
+    run(&mut gitea("migrate"));
+    run(&mut gitea(
+        "admin user create --username anna --password a-password --email anna@example.invalid",
+    ));
+    let server = BackgroundProcess::spawn(&mut gitea("web"), lab.path("gitea.log"));
+    server.wait_for_output("Starting new Web server");
+    server
+}
+
+#[needs::gitea]
+#[needs::fuse]
+#[test]
+fn large_files_go_from_a_folder_through_gitea_into_another_cell() {
+    let (lab, port) = (TestCluster::new(), free_port());
+    let _gitea = start_gitea(&lab, port);
+    let base = format!("http://anna:a-password@127.0.0.1:{port}");
+    let post = |path: &str, body: serde_json::Value| {
+        run(Command::new("curl")
+            .args([
+                "-sSf",
+                "--noproxy",
+                "*",
+                "--retry",
+                "5",
+                "--retry-connrefused",
+            ])
+            .args([
+                "-H",
+                "Content-Type: application/json",
+                "-d",
+                &body.to_string(),
+            ])
+            .arg(format!("{base}/api/v1/{path}")))
+    };
+    post("user/repos", json!({"name": "a", "private": true}));
+    let url = format!("{base}/anna/a");
+
+    let (source, copy) = (lab.first("source"), lab.first("copy"));
+    let (old, new, small) = (noise(1, LARGE), noise(2, 2 * LARGE), noise(3, 1000));
+    commit(
+        &source,
+        ".gitattributes",
+        b"*.psd filter=lfs diff=lfs merge=lfs -text\n",
+    );
+    commit(&source, "film.bin", &old);
+    commit(&source, "film.bin", &new);
+    commit(&source, "a sketch.psd", &small);
+    add_mirror(&source, &[&url, "--push", "--interval=1s"]);
+    assert_eq!(wait_for_mirror(&source, "ok", "").message, None);
+
+    let secret = add_mirror(&copy, &[&url, "--pull"]);
+    wait_for_bytes(&copy, "film.bin", &new);
+    wait_for_bytes(&copy, "a sketch.psd", &small);
+    assert_eq!(wait_for_mirror(&copy, "ok", "").message, None);
+
+    // git-lfs fails if any version is missing, on the server or in the second cell.
+    for (name, url) in [("from-gitea", &url), ("from-copy", &copy.url("cell"))] {
+        git(&lab.path(""), &["clone", "-q", "--bare", url, name]);
+        git(&lab.path(name), &["lfs", "fetch", "--all"]);
+    }
+
+    // The next poll is minutes away, so only Gitea's webhook can bring this file.
+    let cell_url = copy.url("cell");
+    let host = cell_url.split(['@', '/']).nth(3).expect("a host");
+    let hook = format!("http://{host}/v1/hooks/cell");
+    let config = json!({"url": hook, "content_type": "form", "secret": secret});
+    post(
+        "repos/anna/a/hooks",
+        json!({"type": "gitea", "active": true, "events": ["push"], "config": config}),
+    );
+    commit(&source, "again.bin", &old);
+    wait_for_bytes(&copy, "again.bin", &old);
+}
+
+#[needs::fuse]
+#[test]
+fn pointers_without_content_are_reported_and_filled_later() {
+    let lab = TestCluster::new();
+    let [source, server, copy] = ["source", "server", "copy"].map(|name| lab.first(name));
+    let (url, bytes) = (server.url("cell"), noise(1, LARGE));
+    commit(&source, "film.bin", &bytes);
+    git(
+        &lab.path(""),
+        &["clone", "-q", "--bare", &source.url("cell"), "bare"],
+    );
+    git(
+        &lab.path("bare"),
+        &["push", "-q", "--no-verify", &url, "main"],
+    );
+
+    add_mirror(&copy, &[&url, "--pull"]);
+    wait_for_mirror(
+        &copy,
+        "incomplete",
+        "large files are missing in the folder (1 ",
+    );
+    assert!(copy.read("film.bin").starts_with("version https://git-lfs"));
+
+    // The server has every commit already.
+    add_mirror(&source, &[&url, "--push", "--interval=1s"]);
+    assert_eq!(wait_for_mirror(&source, "ok", "").message, None);
+    add_mirror(&copy, &[&url, "--pull"]);
+    wait_for_bytes(&copy, "film.bin", &bytes);
+    assert_eq!(wait_for_mirror(&copy, "ok", "").message, None);
+}
+
+#[needs::fuse]
+#[test]
+fn a_server_without_git_lfs_gets_the_commits() {
+    let (lab, port) = (TestCluster::new(), free_port());
+    let (node, server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
+    commit(&node, "film.bin", &noise(1, LARGE));
+    add_mirror(
+        &node,
+        &[
+            &format!("git://127.0.0.1:{port}/a.git"),
+            "--push",
+            "--interval=1s",
+        ],
+    );
+    wait_for_mirror(
+        &node,
+        "incomplete",
+        "large files are missing on the server (1 ",
+    );
+    assert!(rev(&server, "main:film.bin").is_some());
+}
+
+#[needs::fuse]
+#[test]
+fn ssh_names_the_server_of_the_content() {
+    let lab = TestCluster::new();
+    let (store, repository) = (lab.first("store"), server_repository(&lab, "main"));
+    let url = store.url("cell");
+    let (credentials, rest) = url.split_once('@').expect("credentials");
+    let token = credentials.rsplit(':').next().expect("a token");
+    let header = json!({"Authorization": format!("Bearer {token}")});
+    let link = json!({"href": format!("http://{rest}/info/lfs"), "header": header});
+    // This ssh runs the remote command on this machine.
+    let programs = lab.dir("bin");
+    for (name, script) in [
+        (
+            "ssh",
+            r#"for last; do :; done; exec sh -c "$last""#.to_owned(),
+        ),
+        (
+            "git-lfs-authenticate",
+            format!("test -d \"$1\" && echo '{link}'"),
+        ),
+    ] {
+        fs::write(programs.join(name), format!("#!/bin/sh\n{script}\n")).expect("written");
+        let mode = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(programs.join(name), mode).expect("executable");
+    }
+    fs::rename(repository, lab.path("my bücher.git")).expect("renamed");
+    let url = format!(
+        "ssh://me@corp@[::1]:2222{}",
+        lab.path("my%20bücher.git").display()
+    );
+    let path = std::env::var("PATH").expect("a PATH");
+    let path = format!("PATH={}:{path}", programs.display());
+    let [source, copy] = ["source", "copy"].map(|it| lab.node(it).under(["env", &path]).start());
+
+    let bytes = noise(1, LARGE);
+    commit(&source, "film.bin", &bytes);
+    add_mirror(&source, &[&url, "--push", "--interval=1s"]);
+    assert_eq!(wait_for_mirror(&source, "ok", "").message, None);
+    add_mirror(&copy, &[&url, "--pull"]);
+    wait_for_bytes(&copy, "film.bin", &bytes);
+}

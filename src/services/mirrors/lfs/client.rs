@@ -1,0 +1,526 @@
+//! A client of the git-lfs batch API and its basic transfers.
+//!
+//! Invariants: the mirror's credentials go only to the scheme, host and port of the API. No message
+//! has a link, because links can be signed. Time limits apply to silence. Threads: the runtime.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use reqwest::header::{self, HeaderMap, HeaderName, HeaderValue};
+use reqwest::{Body, Client, Method, RequestBuilder, Response, StatusCode, Url};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Notify, OnceCell};
+use tokio::time::timeout;
+
+use super::gaps::{ContentGap, LfsFailure};
+use super::pointers::LfsPointer;
+use super::{connection, ssh};
+use crate::base::content::ContentReader;
+use crate::services::mirrors::address::MirrorAddress;
+use crate::services::mirrors::http_trace::RETRY_AFTER_MAX;
+
+/// The most content that is read at once.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
+/// GitHub takes no more objects in a request.
+const BATCH_OBJECTS_MAX: usize = 100;
+/// Links expire, so a batch covers only what moves within minutes.
+const BATCH_BYTES_MAX: u64 = 256 << 20;
+const ANSWER_BYTES_MAX: usize = 8 << 20;
+const REDIRECTS_MAX: usize = 5;
+const EXCERPT_CHARS_MAX: usize = 160;
+/// A server is silent while it hashes a large upload.
+const SILENCE_MAX: Duration = Duration::from_secs(300);
+const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
+
+/// Which way content moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LfsDirection {
+    Upload,
+    Download,
+}
+
+impl LfsDirection {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Upload => "upload",
+            Self::Download => "download",
+        }
+    }
+}
+
+/// An address with headers, as a server writes it.
+#[derive(Deserialize)]
+pub(super) struct LfsLink {
+    href: String,
+    header: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+struct BatchAnswer {
+    objects: Vec<BatchAnswerEntry>,
+}
+
+#[derive(Deserialize)]
+struct BatchAnswerEntry {
+    oid: String,
+    actions: Option<BTreeMap<String, LfsLink>>,
+    error: Option<Value>,
+}
+
+/// A checked [`LfsLink`].
+#[derive(Clone)]
+struct LfsEndpoint {
+    url: Url,
+    headers: HeaderMap,
+}
+
+/// The requests that move one file.
+pub(super) struct LfsTransfer {
+    content: LfsEndpoint,
+    verify: Option<LfsEndpoint>,
+}
+
+impl LfsEndpoint {
+    fn parse(link: &LfsLink) -> Option<Self> {
+        let url = Url::parse(&link.href).ok();
+        let url = url.filter(|it| matches!(it.scheme(), "http" | "https"))?;
+        let mut headers = HeaderMap::new();
+        for (name, value) in link.header.iter().flatten() {
+            let name = HeaderName::try_from(name.as_str()).ok()?;
+            // Gitea asks for chunks, but every server takes a known length.
+            if name != header::TRANSFER_ENCODING && name != header::CONTENT_LENGTH {
+                headers.insert(name, HeaderValue::try_from(value.as_str()).ok()?);
+            }
+        }
+        Some(Self { url, headers })
+    }
+
+    /// Checks a link that this API has given, and decides which credentials go with it.
+    fn resolve(&self, link: &LfsLink) -> Result<Self, ContentGap> {
+        let invalid = || ContentGap::Refused("a link that is not valid".to_owned());
+        let mut linked = Self::parse(link).ok_or_else(invalid)?;
+        if let Some(ours) = self.headers.get(header::AUTHORIZATION) {
+            if linked.headers.get(header::AUTHORIZATION) == Some(ours) {
+                // A server that repeats the credentials means itself, whatever name it has been told.
+                let given = std::mem::replace(&mut linked.url, self.url.clone());
+                linked.url.set_path(given.path());
+                linked.url.set_query(given.query());
+            } else if linked.url.origin() == self.url.origin() && !has_signature(&linked.url) {
+                (linked.headers.entry(header::AUTHORIZATION)).or_insert_with(|| ours.clone());
+            }
+        }
+        self.check_encryption(linked)
+    }
+
+    /// Returns where a redirect leads. The headers stay with their server.
+    fn redirect(&self, location: &str) -> Result<Self, ContentGap> {
+        let invalid = |_| ContentGap::Refused("a redirect that is not valid".to_owned());
+        let url = self.url.join(location).map_err(invalid)?;
+        let headers = match url.origin() == self.url.origin() {
+            true => self.headers.clone(),
+            false => HeaderMap::new(),
+        };
+        self.check_encryption(Self { url, headers })
+    }
+
+    fn check_encryption(&self, next: Self) -> Result<Self, ContentGap> {
+        match self.url.scheme() == "https" && next.url.scheme() != "https" {
+            true => Err(ContentGap::Refused("a link without TLS".to_owned())),
+            false => Ok(next),
+        }
+    }
+}
+
+/// Returns whether a link is signed for an object store, which refuses further credentials.
+fn has_signature(url: &Url) -> bool {
+    (url.query_pairs()).any(|(name, _)| name.to_ascii_lowercase().ends_with("signature"))
+}
+
+/// Returns how many of the first pointers form a batch.
+pub(super) fn batch_len(pointers: &[LfsPointer]) -> usize {
+    let mut bytes = 0u64;
+    let has_room = |pointer: &&LfsPointer| {
+        let before = bytes;
+        bytes = bytes.saturating_add(pointer.len);
+        before < BATCH_BYTES_MAX
+    };
+    let first = pointers.iter().take(BATCH_OBJECTS_MAX);
+    first.take_while(has_room).count()
+}
+
+/// Shortens a server's words to one printable line.
+pub(super) fn excerpt(text: &str) -> String {
+    let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let printable = line.chars().filter(|c| !c.is_control());
+    printable.take(EXCERPT_CHARS_MAX).collect()
+}
+
+/// Returns whether the same request may succeed later without a change on the server.
+fn is_transient(status: StatusCode) -> bool {
+    // 501 means no git-lfs, and 507 and 509 mean a quota.
+    matches!(status.as_u16(), 408 | 429)
+        || (status.is_server_error() && !matches!(status.as_u16(), 501 | 507 | 509))
+}
+
+/// Reads `Retry-After`, which has seconds or a date.
+fn requested_pause(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?;
+    let pause = if let Ok(seconds) = text.parse() {
+        Duration::from_secs(seconds)
+    } else {
+        let end = httpdate::parse_http_date(text).ok()?;
+        end.duration_since(SystemTime::now()).ok()?
+    };
+    Some(pause.min(RETRY_AFTER_MAX))
+}
+
+fn connection_failure(error: reqwest::Error) -> LfsFailure {
+    let error = error.without_url();
+    let causes = std::iter::successors(Some(&error as &dyn Error), |&it| it.source());
+    let causes: Vec<String> = causes.map(ToString::to_string).collect();
+    LfsFailure::stop_round(causes.join(": "))
+}
+
+fn silence_failure() -> LfsFailure {
+    let seconds = SILENCE_MAX.as_secs();
+    LfsFailure::stop_round(format!("the server was silent for {seconds} s"))
+}
+
+async fn await_server<T>(step: impl Future<Output = reqwest::Result<T>>) -> Result<T, LfsFailure> {
+    let done = timeout(SILENCE_MAX, step).await;
+    done.map_err(|_| silence_failure())?
+        .map_err(connection_failure)
+}
+
+async fn read_answer(mut response: Response) -> Result<Vec<u8>, LfsFailure> {
+    let mut bytes = Vec::new();
+    while let Some(piece) = await_server(response.chunk()).await? {
+        bytes.extend_from_slice(&piece);
+        if bytes.len() > ANSWER_BYTES_MAX {
+            return Err(LfsFailure::stop_round("the server's answer exceeds 8 MiB"));
+        }
+    }
+    Ok(bytes)
+}
+
+/// What the body of an upload tells the task that sends it.
+#[derive(Default)]
+struct UploadSignals {
+    progress: Notify,
+    read_error: OnceLock<String>,
+}
+
+fn stream_content(content: Box<dyn ContentReader>, signals: Arc<UploadSignals>) -> Body {
+    let next = move |(mut content, at): (Box<dyn ContentReader>, u64)| {
+        let signals = signals.clone();
+        async move {
+            signals.progress.notify_one();
+            if at >= content.len() {
+                return io::Result::Ok(None);
+            }
+            let read =
+                tokio::task::spawn_blocking(move || (content.read(at, PIECE_BYTES), content));
+            let (piece, content) = read.await?;
+            let piece: Bytes = piece.inspect_err(|error| {
+                signals.read_error.get_or_init(|| error.to_string());
+            })?;
+            let end = at + piece.len() as u64;
+            Ok(Some((piece, (content, end))))
+        }
+    };
+    Body::wrap_stream(futures::stream::try_unfold((content, 0), next))
+}
+
+/// The git-lfs API of a mirror's server.
+pub(super) struct LfsClient {
+    address: MirrorAddress,
+    /// Built on first use, because most mirrors have no large files.
+    http: OnceCell<Client>,
+    retry_after_s: Arc<AtomicU64>,
+}
+
+impl LfsClient {
+    pub(super) fn new(address: MirrorAddress, retry_after_s: Arc<AtomicU64>) -> Self {
+        let http = OnceCell::new();
+        Self {
+            address,
+            http,
+            retry_after_s,
+        }
+    }
+
+    /// Asks the server how to move files. Omits the uploads that the server has already.
+    pub(super) async fn plan(
+        &self,
+        direction: LfsDirection,
+        pointers: &[LfsPointer],
+    ) -> Result<Vec<(LfsPointer, Result<LfsTransfer, ContentGap>)>, LfsFailure> {
+        let api = self.find_api(direction).await?;
+        let objects: Vec<Value> = pointers.iter().map(describe_object).collect();
+        let batch =
+            json!({"operation": direction.name(), "transfers": ["basic"], "objects": objects});
+        let response = self.post(&api, &batch).await?;
+        let response = self.check_status(response, ContentGap::NoService).await?;
+        let answer: BatchAnswer = serde_json::from_slice(&read_answer(response).await?)
+            .map_err(|_| ContentGap::NoService("the answer is not a git-lfs batch".to_owned()))?;
+        let plan = |pointer: &LfsPointer| {
+            let oid = pointer.sha256.to_string();
+            let entry = answer.objects.iter().find(|it| it.oid == oid);
+            Some((
+                *pointer,
+                self.read_entry(&api, direction, entry).transpose()?,
+            ))
+        };
+        Ok(pointers.iter().filter_map(plan).collect())
+    }
+
+    fn read_entry(
+        &self,
+        api: &LfsEndpoint,
+        direction: LfsDirection,
+        entry: Option<&BatchAnswerEntry>,
+    ) -> Result<Option<LfsTransfer>, ContentGap> {
+        let omitted = || ContentGap::Refused("no link".to_owned());
+        let entry = entry.ok_or_else(omitted)?;
+        if let Some(error) = &entry.error {
+            let why = format!("{} {}", error["code"], self.quote(error));
+            return Err(ContentGap::Refused(why));
+        }
+        let link = |name: &str| Some(api.resolve(entry.actions.as_ref()?.get(name)?));
+        match (link(direction.name()).transpose()?, direction) {
+            (Some(content), _) => {
+                let verify = link("verify").transpose()?;
+                Ok(Some(LfsTransfer { content, verify }))
+            }
+            (None, LfsDirection::Upload) => Ok(None),
+            (None, LfsDirection::Download) => Err(omitted()),
+        }
+    }
+
+    pub(super) async fn upload(
+        &self,
+        transfer: &LfsTransfer,
+        pointer: LfsPointer,
+        content: Box<dyn ContentReader>,
+    ) -> Result<(), LfsFailure> {
+        let signals = Arc::new(UploadSignals::default());
+        let mut request = self.request(Method::PUT, &transfer.content).await?;
+        if !transfer.content.headers.contains_key(header::CONTENT_TYPE) {
+            request = request.header(header::CONTENT_TYPE, "application/octet-stream");
+        }
+        let request = request.header(header::CONTENT_LENGTH, pointer.len);
+        let body = stream_content(content, signals.clone());
+        let mut sending = std::pin::pin!(request.body(body).send());
+        let sent = loop {
+            tokio::select! {
+                sent = &mut sending => break sent,
+                moved = timeout(SILENCE_MAX, signals.progress.notified()) => {
+                    moved.map_err(|_| silence_failure())?;
+                }
+            }
+        };
+        if let Some(error) = signals.read_error.get() {
+            tracing::warn!(error, file = %pointer.sha256, "cannot read a large file for a mirror");
+            return Err(ContentGap::Unreachable.into());
+        }
+        let response = sent.map_err(connection_failure)?;
+        self.check_transfer(response).await?;
+        if let Some(verify) = &transfer.verify {
+            let response = self.post(verify, &describe_object(&pointer)).await?;
+            self.check_transfer(response).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes content to `file`. The caller checks the hash.
+    pub(super) async fn download(
+        &self,
+        transfer: &LfsTransfer,
+        pointer: LfsPointer,
+        file: &NamedTempFile,
+    ) -> Result<(), LfsFailure> {
+        let (mut endpoint, mut redirects) = (transfer.content.clone(), 0);
+        let mut response = loop {
+            let request = self.request(Method::GET, &endpoint).await?;
+            let response = await_server(request.send()).await?;
+            let location = response.headers().get(header::LOCATION);
+            let may_follow = response.status().is_redirection() && redirects < REDIRECTS_MAX;
+            match location
+                .and_then(|it| it.to_str().ok())
+                .filter(|_| may_follow)
+            {
+                Some(location) => endpoint = endpoint.redirect(location)?,
+                None => break self.check_transfer(response).await?,
+            }
+            redirects += 1;
+        };
+        let file = file.as_file().try_clone().map_err(LfsFailure::stop_round)?;
+        let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+        while len <= pointer.len
+            && let Some(piece) = await_server(response.chunk()).await?
+        {
+            len += piece.len() as u64;
+            file.write_all(&piece)
+                .await
+                .map_err(LfsFailure::stop_round)?;
+        }
+        file.flush().await.map_err(LfsFailure::stop_round)?;
+        match len == pointer.len {
+            true => Ok(()),
+            false => Err(ContentGap::Refused("content of another length".to_owned()).into()),
+        }
+    }
+
+    /// Returns the endpoint for batches. A token from ssh expires, so each batch gets a new one.
+    async fn find_api(&self, direction: LfsDirection) -> Result<LfsEndpoint, LfsFailure> {
+        let mut link = if let Some(href) = self.address.lfs_url() {
+            let credentials = self.address.basic_credentials();
+            let header = credentials.map(|it| [("Authorization".to_owned(), it)].into());
+            LfsLink { href, header }
+        } else if let Some(target) = self.address.ssh_target() {
+            ssh::authenticate(&target, direction).await?
+        } else {
+            return Err(ContentGap::NoService("git:// carries only commits".to_owned()).into());
+        };
+        link.href = format!("{}/objects/batch", link.href.trim_end_matches('/'));
+        let invalid = || ContentGap::NoService("its address is not valid".to_owned()).into();
+        LfsEndpoint::parse(&link).ok_or_else(invalid)
+    }
+
+    async fn request(
+        &self,
+        method: Method,
+        to: &LfsEndpoint,
+    ) -> Result<RequestBuilder, LfsFailure> {
+        let build = || async {
+            let built = tokio::task::spawn_blocking(connection::new_client).await;
+            built.map_err(LfsFailure::stop_round)?.map_err(|error| {
+                LfsFailure::stop_round(format!("check GIT_SSL_CAINFO and the proxies: {error}"))
+            })
+        };
+        let http = self.http.get_or_try_init(build).await?;
+        Ok(http
+            .request(method, to.url.clone())
+            .headers(to.headers.clone()))
+    }
+
+    async fn post(&self, to: &LfsEndpoint, body: &Value) -> Result<Response, LfsFailure> {
+        let mut to = to.clone();
+        for name in [header::ACCEPT, header::CONTENT_TYPE] {
+            to.headers
+                .insert(name, HeaderValue::from_static(MEDIA_TYPE));
+        }
+        let request = self.request(Method::POST, &to).await?;
+        await_server(request.body(body.to_string()).send()).await
+    }
+
+    async fn check_transfer(&self, response: Response) -> Result<Response, LfsFailure> {
+        let is_paused = requested_pause(response.headers()).is_some();
+        match response.status() {
+            // The link has expired, and the next round gets a new one.
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !is_paused => {
+                Err(LfsFailure::stop_round(format!(
+                    "the server answers {} to its own link",
+                    response.status()
+                )))
+            }
+            _ => self.check_status(response, ContentGap::Refused).await,
+        }
+    }
+
+    /// Passes a success on. `gap` classifies a lasting refusal.
+    async fn check_status(
+        &self,
+        response: Response,
+        gap: fn(String) -> ContentGap,
+    ) -> Result<Response, LfsFailure> {
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let pause = requested_pause(response.headers());
+        if let Some(pause) = pause {
+            self.retry_after_s.store(pause.as_secs(), Ordering::Relaxed);
+        }
+        let answer = read_answer(response).await.unwrap_or_default();
+        let words = self.quote(&serde_json::from_slice(&answer).unwrap_or_default());
+        let why = format!("{status} {words}").trim_end().to_owned();
+        Err(match pause.is_some() || is_transient(status) {
+            true => LfsFailure::stop_round(format!("the server answers {why}")),
+            false => gap(why).into(),
+        })
+    }
+
+    /// Returns the message of a git-lfs error, without the credentials.
+    fn quote(&self, error: &Value) -> String {
+        excerpt(
+            &self
+                .address
+                .redact(error["message"].as_str().unwrap_or_default()),
+        )
+    }
+}
+
+fn describe_object(pointer: &LfsPointer) -> Value {
+    json!({"oid": pointer.sha256.to_string(), "size": pointer.len})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::chunk::Sha256;
+
+    fn link(href: &str, credentials: Option<&str>) -> LfsLink {
+        let header = credentials.map(|it| [("authorization".to_owned(), it.to_owned())].into());
+        let href = href.to_owned();
+        LfsLink { href, header }
+    }
+
+    fn show(endpoint: Result<LfsEndpoint, ContentGap>) -> String {
+        let Ok(LfsEndpoint { url, headers }) = endpoint else {
+            return "refused".to_owned();
+        };
+        let credentials = headers.get(header::AUTHORIZATION);
+        format!(
+            "{url} {}",
+            credentials.map_or("-", |it| it.to_str().unwrap())
+        )
+    }
+
+    #[test]
+    fn credentials_stay_with_their_server() {
+        let api = LfsEndpoint::parse(&link("https://h/batch", Some("ours"))).unwrap();
+        for (href, given, expected) in [
+            ("https://h/a", None, "https://h/a ours"),
+            ("https://h/a", Some("token"), "https://h/a token"),
+            ("https://h/a?Signature=1", None, "https://h/a?Signature=1 -"),
+            ("https://h:8/a", None, "https://h:8/a -"),
+            ("https://store/a", None, "https://store/a -"),
+            ("https://store/a", Some("token"), "https://store/a token"),
+            ("http://alias:3/a?b", Some("ours"), "https://h/a?b ours"),
+            ("http://h/a", None, "refused"),
+            ("file:///a", None, "refused"),
+        ] {
+            assert_eq!(show(api.resolve(&link(href, given))), expected);
+        }
+        assert_eq!(show(api.redirect("/b")), "https://h/b ours");
+        assert_eq!(show(api.redirect("https://store/b")), "https://store/b -");
+        assert_eq!(show(api.redirect("http://h/b")), "refused");
+    }
+
+    #[test]
+    fn a_batch_is_bounded_and_never_empty() {
+        let files = |len, count| vec![LfsPointer::from((Sha256([0; 32]), len)); count];
+        assert_eq!(batch_len(&files(1, 250)), 100);
+        assert_eq!(batch_len(&files(100 << 20, 9)), 3);
+        assert_eq!(batch_len(&files(u64::MAX, 2)), 1);
+    }
+}
