@@ -45,6 +45,8 @@ fn start_gitea(lab: &TestCluster, port: u16) -> BackgroundProcess {
         let mut command = Command::new(tool("gitea"));
         command
             .env("HOME", &dir)
+            // Gitea rewrites its git configuration, and as root it would replace /dev/null with a file.
+            .env("GIT_CONFIG_GLOBAL", dir.join("gitconfig"))
             .env("GITEA_WORK_DIR", &dir)
             .arg("--config")
             .arg(dir.join("app.ini"))

@@ -1,5 +1,6 @@
 //! Files, objects and consistency levels over HTTP, on real nodes, with stock clients.
 
+mod batch;
 pub(crate) mod curl;
 mod failures;
 mod files;
@@ -9,3 +10,4 @@ mod listing;
 mod objects;
 mod placement;
 mod python;
+mod standards;

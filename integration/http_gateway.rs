@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cellfs::base::config::{ConfigLayer, OneOrMany};
 use cellfs::interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
 use tokio_rustls::server::StartHandshake;
 
@@ -90,6 +91,21 @@ fn check_remote_plain_http() {
     assert!(get(at(&open), "/v1/status", &headers).contains("pid"));
     let refs = "/cell.git/info/refs?service=git-upload-pack";
     assert!(get(at(&open), refs, &headers).starts_with("HTTP/1.1 404"));
+    // Only a named proxy can vouch for TLS.
+    let layer = ConfigLayer {
+        trusted_proxy: Some(OneOrMany::One(REMOTE_IP.to_string())),
+        ..ConfigLayer::default()
+    };
+    let proxy = layer.options(None).expect("valid").proxy;
+    let proxied = TestServer::start_with("0.0.0.0:0", |site| site.proxy = proxy);
+    for (server, scheme, status) in [
+        (&closed, "https", "403"),
+        (&proxied, "http", "403"),
+        (&proxied, "https", "200"),
+    ] {
+        let headers = format!("{headers}X-Forwarded-Proto: {scheme}\r\n");
+        assert_eq!(&get(at(server), "/v1/status", &headers)[9..12], status);
+    }
 }
 
 /// Counts non-HTTP connections.

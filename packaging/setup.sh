@@ -57,6 +57,18 @@ gitea_from_conda() {
     # Tests that were compiled without Gitea stay skipped until this file changes.
     touch testkit/needs/src/lib.rs
 }
+# The package of nginx starts a service too.
+nginx_alone() (
+    say "nginx: unpacking it to /usr/local/bin"
+    packages libpcre2-8-0
+    as_root apt-get update -q
+    dir=$(mktemp -d)
+    trap 'rm -rf "$dir"' EXIT
+    cd "$dir"
+    apt-get download -q nginx
+    dpkg-deb --fsys-tarfile ./*.deb | tar -x ./usr/sbin/nginx
+    as_root install -m 755 usr/sbin/nginx /usr/local/bin/nginx
+)
 
 rust() {
     export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
@@ -74,6 +86,7 @@ rust() {
 if [ "${1-}" = --for-tests ]; then
     packages "${to_run[@]}" "${to_build[@]}" "${to_test[@]}"
     command -v promtool >/dev/null || promtool_alone
+    command -v nginx >/dev/null || nginx_alone
     rust
     gitea_from_conda
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do

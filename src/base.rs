@@ -8,6 +8,7 @@ pub mod access;
 mod as_text;
 pub mod bytes_lru;
 pub mod calendar;
+pub(crate) mod certificate;
 pub mod cid;
 pub mod clock;
 pub mod commit_time;

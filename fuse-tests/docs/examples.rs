@@ -324,6 +324,12 @@ fn http_examples_run() {
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(
         &output,
-        &["valuevalue{\"keys\":[\"users/17\"]", "refused: 412\nvalue"],
+        &[
+            "valuevalue{\"keys\":[\"users/17\"]",
+            "refused: 412\nvalue",
+            "\"change\":1",
+            "without a token: 401",
+            "the clone is complete",
+        ],
     );
 }

@@ -44,6 +44,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("files", "settle", &[], |cell, _| settle(cell)),
     kind("gateways", "put", &[Running, FILE, SIZE, LEVEL], files::put),
     kind("gateways", "ask-leader", &[Running, FILE, SIZE, Word(&["lazy"])], leaders::put_and_ask_leader),
+    kind("gateways", "batch", &[Running, FILE, FILE, SIZE], files::batch),
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
     kind("objects", "add", &[Running, SIZE, Word(&["command", "http"])], files::add_object),
     kind("objects", "add-file", &[Running, FILE], files::add_file),

@@ -228,6 +228,7 @@ impl TestServer {
                 bulk_connections: None,
                 tls: None,
                 plain_http: false,
+                proxy: cellfs::base::config::ProxyOptions::default(),
             };
             change(&mut site);
             let listener = http::bind(addr.parse().expect("an address"))

@@ -75,7 +75,7 @@ fn ranges_and_conditions_hold_for_small_and_large_files() {
     let a = lab.first("a");
     let client = CurlClient::writer(&a);
     for (name, len, media_type) in [
-        ("a.txt", 10, "text/plain"),
+        ("a.txt", 100, "text/plain"),
         ("b.PNG", 300_000, "image/png"),
         ("c", 5 << 20, "application/octet-stream"),
     ] {

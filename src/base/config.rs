@@ -5,6 +5,7 @@
 
 mod file;
 pub mod paths;
+mod proxy;
 mod share;
 
 use std::net::SocketAddr;
@@ -19,6 +20,7 @@ use crate::base::rate_limits::{RateLimits, parse_rate_limit};
 use crate::base::{duration, size};
 
 pub use file::KEYS;
+pub use proxy::{ProxyOptions, PublicUrl};
 pub use share::{ShareOptions, parse_weight, parse_zone};
 
 /// The default port for peers (UDP) and HTTP (TCP).
@@ -107,6 +109,10 @@ pub struct ConfigLayer {
     pub tls_key: Option<PathBuf>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: Option<bool>,
+    /// The URL under which clients reach the HTTP port.
+    pub public_url: Option<String>,
+    /// The addresses of reverse proxies on other machines.
+    pub trusted_proxy: Option<OneOrMany>,
     /// The shell command that may refuse a push or an HTTP write.
     pub before_accept: Option<String>,
     /// The node's name.
@@ -181,6 +187,8 @@ pub struct NodeOptions {
     pub tls: Option<TlsFiles>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: bool,
+    /// How clients reach the node through a reverse proxy.
+    pub proxy: ProxyOptions,
     /// The shell command that may refuse a push or an HTTP write.
     pub before_accept: Option<String>,
     /// The node's display name.
@@ -271,6 +279,8 @@ impl ConfigError {
             Self::HalfTls(..) => Some("give both: --tls-cert FILE --tls-key FILE (PEM)".to_owned()),
             Self::Value { key, .. } => match *key {
                 "--listen" => Some(format!("for example: --listen 0.0.0.0:{PORT}")),
+                "--public-url" => Some("for example: --public-url https://example.org".to_owned()),
+                "--trusted-proxy" => Some("for example: --trusted-proxy 10.0.0.0/24".to_owned()),
                 "--cache-size" => Some("for example: --cache-size 20G".to_owned()),
                 "-o" => Some("for example: -o ro,noexec,noatime (cellfs mount --help)".to_owned()),
                 _ => None,
@@ -302,6 +312,8 @@ impl ConfigLayer {
             tls_cert: self.tls_cert.or(below.tls_cert),
             tls_key: self.tls_key.or(below.tls_key),
             plain_http: self.plain_http.or(below.plain_http),
+            public_url: self.public_url.or(below.public_url),
+            trusted_proxy: self.trusted_proxy.or(below.trusted_proxy),
             before_accept: self.before_accept.or(below.before_accept),
             name: self.name.or(below.name),
             read_only: self.read_only.or(below.read_only),
@@ -327,6 +339,7 @@ impl ConfigLayer {
     /// Fails if a value is invalid.
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let share = ShareOptions::parse(&self)?;
+        let proxy = ProxyOptions::parse(&self)?;
         let rate_limits = RateLimits {
             upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
             download: parse_option("--download-rate", &self.download_rate, parse_rate_limit)?
@@ -357,6 +370,7 @@ impl ConfigLayer {
             listen: parse_listen(self.listen.as_deref().unwrap_or("").trim())?,
             tls,
             plain_http: self.plain_http.unwrap_or(false),
+            proxy,
             before_accept: before_accept(self.before_accept)?,
             name: node_name(self.name)?,
             read_only: self.read_only.unwrap_or(false),

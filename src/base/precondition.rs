@@ -27,6 +27,12 @@ pub enum ConditionVerdict {
 }
 
 impl RequestConditions {
+    /// Returns whether the tags permit a change of something that has the tag `current`, or is missing.
+    #[must_use]
+    pub fn permit_write(&self, current: Option<&str>) -> bool {
+        self.evaluate(current.map(|tag| (tag, None))) == ConditionVerdict::Proceed
+    }
+
     /// Evaluates the conditions for a file's tag and modification time, or for a missing file.
     #[must_use]
     pub fn evaluate(&self, current: Option<(&str, Option<i64>)>) -> ConditionVerdict {

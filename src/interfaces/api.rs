@@ -6,10 +6,13 @@
 //! Invariants: every error is JSON with `error` and `hint`. Text from a client never enters a header.
 
 mod answers;
+mod batch;
 mod error;
 mod events;
 mod files;
+mod form;
 mod hooks;
+mod media_type;
 mod monitoring;
 mod old_nodes;
 mod parameters;
@@ -59,6 +62,7 @@ pub(crate) struct ApiGateway {
     node_header: Option<header::HeaderValue>,
     downloads: Arc<Semaphore>,
     event_streams: Arc<Semaphore>,
+    large_batches: Semaphore,
 }
 
 impl ApiGateway {
@@ -74,6 +78,7 @@ impl ApiGateway {
             node_header: services.members.id().to_string().try_into().ok(),
             downloads: Arc::new(Semaphore::new(answers::DOWNLOADS_MAX)),
             event_streams: Arc::new(Semaphore::new(events::STREAMS_MAX)),
+            large_batches: Semaphore::new(batch::LARGE_BATCHES_MAX),
         });
         let handler = Arc::<Self>::downgrade(&gateway);
         gateway.files.begin_leading(handler);
@@ -94,6 +99,8 @@ impl ApiGateway {
             rest: String::new(),
             query: QueryParameters::default(),
             is_body_requested: false,
+            form: None,
+            form_error: None,
         };
         let result = match route {
             Some(route) => self.run_handler(route, &mut request).await,
@@ -125,6 +132,7 @@ impl ApiGateway {
         request.query = QueryParameters::parse(query, parameters)?;
         request.rest = route.rest_of(path).unwrap_or_default().to_owned();
         match route.handler {
+            ApiHandler::Batch => self.serve_batch(request).await,
             ApiHandler::Events => self.stream_events(request).await,
             ApiHandler::Health => self.report_health(request).await,
             ApiHandler::Hooks => self.receive_webhook(request).await,

@@ -2,7 +2,8 @@
 //!
 //! `GET /v1/node` is public. Git and `GET /v1/status` are served to loopback and TLS clients.
 //! Remote plain HTTP exposes tokens and requires `--plain-http`. The first byte distinguishes TLS
-//! from plain HTTP, so `GET /v1/node` works either way on a TLS port.
+//! from plain HTTP, so `GET /v1/node` works either way on a TLS port. TLS may also end at a reverse
+//! proxy that the node trusts.
 //!
 //! Bulk connections from peer nodes share the port and are recognized by ALPN
 //! ([`BulkConnectionHandler`]).
@@ -11,6 +12,8 @@
 
 mod connection;
 mod content;
+mod forwarding;
+mod framing;
 mod range;
 mod reply;
 mod revocation;
@@ -30,17 +33,20 @@ use tokio::task::JoinSet;
 use tokio_rustls::server::StartHandshake;
 use tokio_util::sync::CancellationToken;
 
+use self::framing::FramingFault;
 use crate::base::access::AccessGrant;
+use crate::base::config::ProxyOptions;
 use crate::control::failure::CommandError;
 
 pub(super) use connection::server_builder;
 pub(super) use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
-pub(super) use range::{parse_conditions, requested_range};
+pub(super) use range::{parse_conditions, parse_tags, requested_range};
 pub use reply::ResponseBody;
 pub(super) use reply::{
     BASIC_CHALLENGE, build_response, decode_escapes, json, parse_credentials, request_token,
     set_header, stream, text, unauthorized, with_allow,
 };
+pub(crate) use tls::PortCertificate;
 pub use tls::load as load_tls;
 pub use traffic::traffic_bytes;
 
@@ -62,7 +68,7 @@ const DRAIN: Duration = Duration::from_secs(5);
 pub struct HttpPeer {
     /// The client address.
     pub addr: SocketAddr,
-    /// Whether the connection uses TLS.
+    /// Whether the client uses TLS, towards this node or towards a trusted proxy.
     pub secure: bool,
 }
 
@@ -71,6 +77,12 @@ impl HttpPeer {
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.addr.ip().to_canonical().is_loopback()
+    }
+
+    /// Returns whether a request comes from a program on this machine, which may read the status,
+    /// the health and the metrics without a token. A proxy or a web page is no such program.
+    pub(super) fn is_local_program(&self, headers: &hyper::HeaderMap) -> bool {
+        self.is_local() && !forwarding::is_forwarded(headers) && host_is_localhost_or_ip(headers)
     }
 }
 
@@ -115,6 +127,8 @@ pub struct HttpSite {
     pub tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
     /// Whether remote clients may use every route without TLS.
     pub plain_http: bool,
+    /// The trusted proxies, and the public URL, which gateways get as an extension of each request.
+    pub proxy: ProxyOptions,
 }
 
 impl std::fmt::Debug for HttpSite {
@@ -212,27 +226,37 @@ fn take_http_slot(
 
 /// Routes a request.
 async fn route(
-    request: Request<Incoming>,
-    peer: HttpPeer,
+    mut request: Request<Incoming>,
+    mut peer: HttpPeer,
     site: &HttpSite,
 ) -> Response<ResponseBody> {
-    if request.uri().path() == "/v1/node" {
+    let is_public = request.uri().path() == "/v1/node";
+    let has_own_tls = peer.secure;
+    if site.proxy.trusts(peer.addr.ip()) {
+        peer.secure = forwarding::client_uses_tls(request.headers()).unwrap_or(has_own_tls);
+    }
+    if !(is_public || peer.is_local() || has_own_tls || peer.secure || site.plain_http) {
+        return refuse_plain_http(request.uri().path(), site.tls.is_some());
+    }
+    if let Some(fault) = framing::find_fault(request.version(), request.headers()) {
+        return refuse_framing(request, &fault);
+    }
+    if is_public {
         return reject_unless_get(&request)
             .unwrap_or_else(|| json(StatusCode::OK, &site.endpoints.node()));
     }
-    if !(peer.is_local() || peer.secure || site.plain_http) {
-        return refuse_plain_http(request.uri().path(), site.tls.is_some());
-    }
     let token = request_token(request.headers());
     if request.uri().path() != "/v1/status" {
+        if let Some(url) = &site.proxy.public_url {
+            request.extensions_mut().insert(url.clone());
+        }
         let response = site.gateway.call(request, peer).await;
         return revocation::guard(response, token, &site.endpoints);
     }
     if let Some(wrong) = reject_unless_get(&request) {
         return wrong;
     }
-    // Check the Host header, because a web page can reach loopback through DNS rebinding.
-    let open = peer.is_local() && host_is_localhost_or_ip(request.headers());
+    let open = peer.is_local_program(request.headers());
     match token.and_then(|token| site.endpoints.access(&token)) {
         Some(grant) if !grant.is_unscoped() => text(
             StatusCode::FORBIDDEN,
@@ -242,6 +266,23 @@ async fn route(
         None if !open => unauthorized(),
         _ => json(StatusCode::OK, &site.endpoints.status().await),
     }
+}
+
+/// Closes the connection too, because the start of the next request is in doubt.
+fn refuse_framing(request: Request<Incoming>, fault: &FramingFault) -> Response<ResponseBody> {
+    let (error, hint) = (fault.error, fault.hint);
+    let mut response = match request.uri().path().starts_with("/v1/") {
+        true => json(
+            fault.status,
+            &serde_json::json!({ "error": error, "hint": hint }),
+        ),
+        false => text(fault.status, format!("{error}: {hint}\n")),
+    };
+    set_header(&mut response, hyper::header::CONNECTION, "close");
+    if !request.headers().contains_key(hyper::header::EXPECT) {
+        tokio::spawn(drain_body(request.into_body()));
+    }
+    response
 }
 
 fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
@@ -265,16 +306,17 @@ fn plain_http_refusal(tls_is_on: bool) -> &'static str {
     if tls_is_on {
         "This node answers other machines over TLS only, because tokens would travel in \
          clear: use https:// here, or start the node with --plain-http on a network that \
-         you trust.\n"
+         you trust. Name a proxy that terminates TLS with --trusted-proxy.\n"
     } else {
         "This node answers other machines on this port only with GET /v1/node, because \
          tokens would travel in clear: start it with --tls-cert FILE and --tls-key FILE, or \
-         with --plain-http on a network that you trust.\n"
+         with --plain-http on a network that you trust. Name a proxy that terminates TLS with \
+         --trusted-proxy.\n"
     }
 }
 
 /// Returns whether the `Host` header rules out a web page that reached loopback by DNS rebinding.
-pub(super) fn host_is_localhost_or_ip(headers: &hyper::HeaderMap) -> bool {
+fn host_is_localhost_or_ip(headers: &hyper::HeaderMap) -> bool {
     let host = headers.get(hyper::header::HOST);
     let Some(host) = host.and_then(|h| h.to_str().ok()) else {
         return true;

@@ -27,6 +27,7 @@ use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::repo::{BareRepo, StoredHistory};
 
+pub mod change_time;
 pub mod conflicts;
 pub mod error;
 mod expired;

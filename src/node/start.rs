@@ -124,13 +124,13 @@ async fn serve(
 /// The TCP port. It is bound first, so that a wrong address or certificate costs no ticket.
 struct HttpPort {
     listener: tokio::net::TcpListener,
-    tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
+    tls: Option<Arc<http::PortCertificate>>,
 }
 
 impl HttpPort {
     async fn bind(options: &NodeOptions) -> CommandResult<Self> {
         let tls = match &options.tls {
-            Some(files) => Some(http::load_tls(&files.cert, &files.key)?),
+            Some(files) => Some(http::PortCertificate::load(files.clone())?),
             None => None,
         };
         let listener = http::bind(options.listen).await?;
@@ -211,9 +211,13 @@ async fn start_services(
         endpoints: Arc::new(NodeHandlers(node.clone())),
         gateway: api,
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
-        tls: port.tls,
+        tls: port.tls.as_ref().map(|it| it.server_config()).transpose()?,
         plain_http: node.options.plain_http,
+        proxy: node.options.proxy.clone(),
     };
+    if let Some(certificate) = port.tls {
+        certificate.start_reloading(&node.jobs, node.health.certificate.clone());
+    }
     serve_http(node, port.listener, site);
     node.start_mirrors();
     let control = ControlServer::bind(lock)

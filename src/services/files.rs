@@ -38,7 +38,7 @@ use tokio::time::Instant;
 
 use self::backend::FilesBackend;
 pub(crate) use self::call::{ClientCredentials, FilesCall, OldLeader};
-pub(crate) use self::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
+pub(crate) use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
 pub(crate) use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
 pub(crate) use self::link::LeaderStream;

@@ -11,12 +11,15 @@ mod status;
 mod tests;
 mod traffic;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use self::reports::HealthReport;
+use crate::base::certificate::CertificateState;
+use crate::base::clock;
 use crate::base::config::NodeOptions;
 use crate::base::jobs::Jobs;
 use crate::base::readable::format_bytes;
+use crate::base::sync::lock;
 use crate::control::failure::CommandResult;
 use crate::network::peers::MemberState;
 use crate::network::transfer::TransferService;
@@ -57,6 +60,8 @@ pub(crate) struct HealthService {
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) jobs: Jobs,
+    /// Set by the HTTP port if it has TLS.
+    pub(crate) certificate: Arc<Mutex<CertificateState>>,
 }
 
 fn reason(status: HealthColor, code: &str, message: String) -> HealthReason {
@@ -146,7 +151,13 @@ impl HealthService {
         }
         let delay = self.events.failure();
         reasons.extend(delay.map(|why| reason(Yellow, "events-delayed", why)));
+        let problems = self.certificate_problems().into_iter();
+        reasons.extend(problems.map(|(code, why)| reason(Yellow, code, why)));
         reasons
+    }
+
+    fn certificate_problems(&self) -> Vec<(&'static str, String)> {
+        lock(&self.certificate).list_problems(clock::now_ns() / 1_000_000_000)
     }
 
     fn member_reasons(&self) -> Vec<HealthReason> {

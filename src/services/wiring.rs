@@ -216,7 +216,7 @@ impl Services {
             ] state: Default::default());
             let files = Arc::new(Files::new(service!(FilesStore [
                 options, members, tokens, roles, volumes, objects, levels, leaders, approval
-            ] hot_files: Default::default())));
+            ] hot_files: Default::default(), object_changes: Default::default())));
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory
@@ -286,7 +286,7 @@ impl Services {
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
                 clocks, availability, transfers, folders, jobs
-            ]);
+            ] certificate: Default::default());
             Self {
                 options,
                 stop,

@@ -131,6 +131,39 @@ pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
     check_level(cell, "an HTTP write", content, report)
 }
 
+/// Writes two files in one HTTP batch, after the same batch has failed for a false condition.
+pub(super) fn batch(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(step.word(1) != step.word(2))?;
+    let (mut changes, mut versions) = (Vec::new(), Vec::new());
+    for (path, size) in [(step.word(1), step.word(3)), (step.word(2), "small")] {
+        let content = create_content(cell, size);
+        let base64 = data_encoding::BASE64.encode(&cell.ledger.contents.bytes(content));
+        changes.push(serde_json::json!({ "op": "write", "path": path, "base64": base64 }));
+        versions.push((Place::Folder(path.to_owned()), content));
+    }
+    let send = |cell: &mut Cell, changes: &[serde_json::Value]| -> StepResult<Reply> {
+        let body = cell.scratch().join("batch");
+        let json = serde_json::json!({ "changes": changes }).to_string();
+        write_durably(&body, json.as_bytes()).expect("written");
+        let mut curl = cell.curl(node, "/v1/batch/cell")?;
+        Ok(Reply::of(curl.args(["-X", "POST", "-T"]).arg(body)))
+    };
+    let mut doomed = changes.clone();
+    doomed[1]["if_match"] = "none".into();
+    assert!(
+        !send(cell, &doomed)?.is_ok(),
+        "a false condition has passed"
+    );
+    let attempt = |(place, content)| cell.ledger.attempt(node, place, content);
+    let versions: Vec<_> = versions.into_iter().map(attempt).collect();
+    send(cell, &changes)?.accept()?;
+    for version in versions {
+        cell.ledger.acknowledge(version);
+    }
+    cell.wait_committed(node)
+}
+
 /// Pushes a new branch with one file. git-lfs carries a large one.
 pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
     let (node, path) = (step.node(0), step.word(1).to_owned());

@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 25] = [
+pub const KEYS: [&str; 27] = [
     "join",
     "join-timeout",
     "token",
@@ -17,6 +17,8 @@ pub const KEYS: [&str; 25] = [
     "tls-cert",
     "tls-key",
     "plain-http",
+    "public-url",
+    "trusted-proxy",
     "before-accept",
     "name",
     "options",

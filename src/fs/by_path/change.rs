@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::PathRefusal;
+use super::{PathRefusal, PathResult};
 use crate::base::copy_number::{COPIES_XATTR, CopyNumber};
 use crate::base::path::VolumePath;
 use crate::base::precondition::{ConditionVerdict, RequestConditions};
 use crate::fs::xattr;
+use crate::model::history::HistoryResult;
 use crate::model::history::snapshot::SnapshotEntry;
 use crate::model::record::change::MetadataUpdate;
 use crate::model::record::model::XattrName;
@@ -110,18 +111,24 @@ impl PathChange {
         }
     }
 
-    /// Fails unless the conditions hold for the entry at the path.
+    /// Fails unless the conditions hold for the entry at the path. `change_time` dates a file as
+    /// reads do.
     pub(super) fn check_conditions(
         &self,
         entry: Option<&SnapshotEntry>,
-    ) -> Result<(), PathRefusal> {
-        let current = entry.map(|it| (it.tag(), it.mtime.div_euclid(1_000_000_000)));
-        let compared = current.as_ref().map(|(tag, at)| (tag.as_str(), Some(*at)));
+        change_time: impl FnOnce() -> HistoryResult<Option<i64>>,
+    ) -> PathResult<()> {
+        let time = match entry.filter(|_| self.conditions.unmodified_since.is_some()) {
+            Some(dir) if dir.dir.is_some() => Some(dir.mtime.div_euclid(1_000_000_000)),
+            Some(_) => change_time()?,
+            None => None,
+        };
+        let tag = entry.map(SnapshotEntry::tag);
+        let compared = tag.as_deref().map(|tag| (tag, time));
         if self.conditions.evaluate(compared) == ConditionVerdict::Proceed {
             return Ok(());
         }
-        let tag = current.map(|(tag, _)| tag);
-        Err(PathRefusal::ConditionFailed(self.path.clone(), tag))
+        Err(PathRefusal::ConditionFailed(self.path.clone(), tag).into())
     }
 }
 

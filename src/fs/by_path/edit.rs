@@ -10,11 +10,13 @@ use std::sync::Arc;
 use super::change::{PathChange, PathEdit, WriteAttributes, check_independent};
 use super::{PathRefusal, PathResult, TREE_ENTRIES_MAX, is_reserved};
 use crate::base::clock;
+use crate::base::commit_time::CommitTimes;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::fs::xattr::CAPABILITY;
 use crate::fs::{acl, patches};
+use crate::model::history::change_time::change_time;
 use crate::model::history::snapshot::SnapshotEntry;
 use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
@@ -83,6 +85,7 @@ pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcom
             stage,
             allocate,
             now: clock::now_ns(),
+            times: source.commit_times().clone(),
             is_confined: request.is_confined,
             is_empty_volume: view.heads.is_empty(),
             changes: Vec::new(),
@@ -127,6 +130,7 @@ struct EditPlanner<'a> {
     stage: &'a MemoryStore,
     allocate: &'a mut dyn FnMut() -> FileId,
     now: i64,
+    times: CommitTimes,
     is_confined: bool,
     is_empty_volume: bool,
     changes: Vec<RecordChange>,
@@ -182,7 +186,9 @@ impl EditPlanner<'_> {
         let creates = matches!(change.edit, PathEdit::Write(_) | PathEdit::MakeDirectory(_));
         let target = self.locate(path, creates)?;
         let source = target.as_ref().and_then(|it| it.entry.clone());
-        change.check_conditions(source.clone().map(SnapshotEntry::from).as_ref())?;
+        let IntentContext { src, state } = self.context;
+        let dated = || change_time((src, state), &self.times, path);
+        change.check_conditions(source.clone().map(SnapshotEntry::from).as_ref(), dated)?;
         let missing = || PathRefusal::NotFound(path.clone());
         let target = target.ok_or_else(missing)?;
         match &change.edit {

@@ -133,7 +133,7 @@ impl PathReader {
         if entry.as_ref().is_some_and(|it| it.dir.is_some()) {
             return Err(PathRefusal::IsDirectory(change.path.clone()).into());
         }
-        Ok(change.check_conditions(entry.as_ref())?)
+        change.check_conditions(entry.as_ref(), || self.snapshot.change_time(&change.path))
     }
 
     /// Returns whether the reader may not see a file or directory at a path.

@@ -5,16 +5,20 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use httpdate::HttpDate;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::error::{ApiError, ApiResult, LEVEL_NOT_REACHED};
+use super::media_type::{is_utf8_text, utf8_type};
 use super::query::decode;
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
+use crate::base::clock;
 use crate::base::content::ContentReader;
 use crate::base::listing::ListingPage;
 use crate::base::precondition::ConditionVerdict;
@@ -33,8 +37,12 @@ const VERSION_HEADER: HeaderName = HeaderName::from_static("cellfs-version");
 pub(super) const DOWNLOADS_MAX: usize = 128;
 /// Bytes per read of large content.
 const READ_BYTES: usize = 512 << 10;
-/// The first second that an HTTP date cannot express.
-const YEAR_10000: u64 = 253_402_300_800;
+/// This much of a large file decides whether it is UTF-8.
+const SAMPLE_BYTES: usize = 64 << 10;
+/// A `HEAD` goes without the charset if the start of a large file takes longer to fetch.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The length of a listing's tag.
+const LISTING_TAG_DIGITS: usize = 32;
 
 /// What a response says about its content.
 #[derive(Debug)]
@@ -79,15 +87,9 @@ impl ApiGateway {
         let len = content.size();
         let verdict = parse_conditions(&request.headers).evaluate(Some((head.etag, head.modified)));
         let range = requested_range((&request.method, &request.headers), &etag, len);
-        let mut response = match verdict {
-            ConditionVerdict::Changed => {
-                let error = "the content is not the version that the request names";
-                ApiError::changed(error, format!("the current ETag is {etag}")).into_response()
-            }
-            ConditionVerdict::Unchanged => {
-                build_response(StatusCode::NOT_MODIFIED, head.media_type, Bytes::new())
-            }
-            ConditionVerdict::Proceed => {
+        let mut response = match refuse_by_verdict(verdict, &etag, head.media_type) {
+            Some(refusal) => refusal,
+            None => {
                 let mut response = match range.bytes(len) {
                     Some(bytes) => self.send(request, &head, content, bytes).await?,
                     None => {
@@ -100,10 +102,16 @@ impl ApiGateway {
             }
         };
         set_header(&mut response, header::ETAG, etag);
-        let seconds = head.modified.and_then(|it| u64::try_from(it).ok());
-        if let Some(seconds) = seconds.filter(|seconds| *seconds < YEAR_10000) {
-            let time = httpdate::HttpDate::from(UNIX_EPOCH + Duration::from_secs(seconds));
-            set_header(&mut response, header::LAST_MODIFIED, time);
+        if let Some(modified) = head.modified.and_then(|it| u64::try_from(it).ok()) {
+            // A leader's clock may be ahead of this one, and hyper's own `Date` may lag.
+            let now = clock::now_ms() / 1000;
+            let date = |seconds| HttpDate::from(UNIX_EPOCH + Duration::from_secs(seconds));
+            set_header(&mut response, header::DATE, date(now));
+            set_header(
+                &mut response,
+                header::LAST_MODIFIED,
+                date(modified.min(now)),
+            );
         }
         Ok(response)
     }
@@ -112,10 +120,19 @@ impl ApiGateway {
         &self,
         request: &Parts,
         head: &ContentHead<'_>,
-        content: StoredContent,
+        mut content: StoredContent,
         range: std::ops::Range<u64>,
     ) -> ApiResponse {
         let len = range.end - range.start;
+        let mut text_type = utf8_type(head.media_type);
+        if text_type.is_some() {
+            let is_text = match request.method {
+                Method::HEAD => (timeout(SAMPLE_TIMEOUT, holds_utf8(&mut content)).await)
+                    .unwrap_or(Ok(false))?,
+                _ => holds_utf8(&mut content).await?,
+            };
+            text_type = text_type.filter(|_| is_text);
+        }
         let respond = |bytes| build_response(StatusCode::OK, head.media_type, bytes);
         let mut response = match content {
             _ if request.method == Method::HEAD || len == 0 => respond(Bytes::new()),
@@ -133,6 +150,9 @@ impl ApiGateway {
                 respond(Bytes::new()).map(|_| stream_range(source, range, READ_BYTES, slot))
             }
         };
+        if let Some(text_type) = text_type {
+            set_header(&mut response, header::CONTENT_TYPE, text_type);
+        }
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_LENGTH, len.into());
         // A page among the files must not run with the credentials that a browser has for the node.
@@ -147,6 +167,42 @@ impl ApiGateway {
     }
 }
 
+/// Returns the answer to a read whose conditions do not hold for the quoted `etag`.
+fn refuse_by_verdict(
+    verdict: ConditionVerdict,
+    etag: &str,
+    media_type: &'static str,
+) -> Option<Response<ResponseBody>> {
+    match verdict {
+        ConditionVerdict::Proceed => None,
+        ConditionVerdict::Changed => {
+            let error = "the content is not the version that the request names";
+            Some(ApiError::changed(error, format!("the current ETag is {etag}")).into_response())
+        }
+        ConditionVerdict::Unchanged => {
+            let mut response = build_response(StatusCode::NOT_MODIFIED, media_type, Bytes::new());
+            // A cache would let this type replace the stored one, which may have a charset.
+            response.headers_mut().remove(header::CONTENT_TYPE);
+            Some(response)
+        }
+    }
+}
+
+/// Returns whether content is UTF-8 text. If the future is dropped, large content is lost.
+async fn holds_utf8(content: &mut StoredContent) -> ApiResult<bool> {
+    let len = content.size();
+    let (start, back) = match std::mem::take(content) {
+        StoredContent::Buffered(bytes) => (Ok(bytes.clone()), StoredContent::Buffered(bytes)),
+        StoredContent::Streamed(mut source) => {
+            let max_len = usize::try_from(len).map_or(SAMPLE_BYTES, |it| it.min(SAMPLE_BYTES));
+            let read = move || (source.read(0, max_len), StoredContent::Streamed(source));
+            (tokio::task::spawn_blocking(read).await).map_err(ApiError::failed)?
+        }
+    };
+    *content = back;
+    Ok(start.is_ok_and(|start| is_utf8_text(&start, len)))
+}
+
 /// Reads the first byte, so that unavailable content fails before the response starts.
 async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn ContentReader>> {
     let read = tokio::task::spawn_blocking(move || source.read(at, 1).map(|_| source));
@@ -156,7 +212,8 @@ async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn
     })
 }
 
-/// Builds the JSON of a page, with the URL of the next page of the same version.
+/// Builds the JSON of a page, with the URL of the next page of the same version. The page's tag
+/// is a hash of that JSON.
 pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
     let last = page.entries.last().filter(|_| page.has_more);
     let next_url = last.map(|last| {
@@ -182,35 +239,53 @@ pub(super) fn listing(request: &ApiRequest, page: &ListingPage) -> ApiResponse {
     } else {
         body["entries"] = json!(page.entries);
     }
-    let mut response = http::json(StatusCode::OK, &body);
+    let body = format!("{body}\n");
+    let hash = blake3::hash(body.as_bytes()).to_hex();
+    let tag = &hash[..LISTING_TAG_DIGITS];
+    let verdict = parse_conditions(&request.head.headers).evaluate(Some((tag, None)));
+    let (etag, media_type) = (format!("\"{tag}\""), "application/json");
+    let mut response = refuse_by_verdict(verdict, &etag, media_type)
+        .unwrap_or_else(|| build_response(StatusCode::OK, media_type, body));
+    set_header(&mut response, header::ETAG, etag);
     set_version(&mut response, page.version.as_deref());
     Ok(response)
 }
 
-/// Answers a write. `body` holds the fields that name what was written.
+/// Answers a single write. `body` holds the fields that name what was written.
 pub(super) fn receipt(mut receipt: WriteReceipt, mut body: Value) -> Response<ResponseBody> {
-    let (written, report) = (receipt.entries.pop().unwrap_or_default(), &receipt.replicas);
+    let written = receipt.entries.pop().unwrap_or_default();
     if let (Some(id), Some(stored)) = (body.get_mut("id"), &written.etag) {
         *id = json!(stored);
     }
     body["etag"] = json!(written.etag);
-    body["version"] = json!(receipt.version);
-    body["replicas"] = json!(report);
-    let status = match (report.reached, written.is_created) {
-        (true, true) => StatusCode::CREATED,
-        (true, false) => StatusCode::OK,
-        (false, _) => {
-            body["error"] = report.describe_shortfall().into();
-            let lacking = report.describe_lacking();
-            body["hint"] =
-                format!("{lacking}; nothing is rolled back, and repeating is safe").into();
-            LEVEL_NOT_REACHED
-        }
+    let status = match written.is_created {
+        true => StatusCode::CREATED,
+        false => StatusCode::OK,
     };
-    let mut response = http::json(status, &body);
+    let mut response = report_write(&receipt, status, body);
     if let Some(etag) = &written.etag {
         set_header(&mut response, header::ETAG, format_args!("\"{etag}\""));
     }
+    response
+}
+
+/// Adds the version and the replicas to the answer of a write. `status` applies if the write has
+/// reached its level.
+pub(super) fn report_write(
+    receipt: &WriteReceipt,
+    mut status: StatusCode,
+    mut body: Value,
+) -> Response<ResponseBody> {
+    let report = &receipt.replicas;
+    body["version"] = json!(receipt.version);
+    body["replicas"] = json!(report);
+    if !report.reached {
+        body["error"] = report.describe_shortfall().into();
+        let lacking = report.describe_lacking();
+        body["hint"] = format!("{lacking}; nothing is rolled back, and repeating is safe").into();
+        status = LEVEL_NOT_REACHED;
+    }
+    let mut response = http::json(status, &body);
     set_version(&mut response, receipt.version.as_deref());
     set_replicas(&mut response, report);
     let waited = receipt.waited.as_secs_f64() * 1e3;

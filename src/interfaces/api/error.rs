@@ -7,6 +7,7 @@ use std::fmt::Display;
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
 
+use super::form::FormError;
 use crate::base::id::VolumeName;
 use crate::control::failure::{CommandError, CommandExitCode};
 use crate::fs::by_path::PathRefusal;
@@ -30,6 +31,8 @@ pub(super) struct ApiError {
     error: String,
     /// What the client can do about it.
     hint: String,
+    /// The index of the change of a batch that has failed.
+    change: Option<usize>,
 }
 
 /// Defines a constructor for each kind of refusal that HTTP itself has.
@@ -47,6 +50,7 @@ impl ApiError {
             status,
             error: error.to_string(),
             hint: hint.to_string(),
+            change: None,
         }
     }
 
@@ -71,9 +75,19 @@ impl ApiError {
         CommandError::failed(error).into()
     }
 
+    /// Blames one change of a batch.
+    pub(super) fn in_change(mut self, index: usize) -> Self {
+        self.error = format!("changes[{index}]: {}", self.error);
+        self.change = Some(index);
+        self
+    }
+
     /// Builds the response, with the headers that the status requires.
     pub(super) fn into_response(self) -> Response<ResponseBody> {
-        let body = serde_json::json!({ "error": self.error, "hint": self.hint });
+        let mut body = serde_json::json!({ "error": self.error, "hint": self.hint });
+        if let Some(index) = self.change {
+            body["change"] = index.into();
+        }
         let mut response = http::json(self.status, &body);
         let extra: &[_] = match self.status {
             StatusCode::UNAUTHORIZED => &[
@@ -101,6 +115,13 @@ impl From<CommandError> for ApiError {
         };
         let hint = (failure.hint.as_deref()).unwrap_or("run `cellfs status` on the node");
         Self::new(status, &failure.what, hint)
+    }
+}
+
+impl From<FormError> for ApiError {
+    fn from(error: FormError) -> Self {
+        let hint = "nothing was stored; send one file, with `curl -F file=@FILE` or `curl -T FILE`";
+        Self::bad_request(error, hint)
     }
 }
 

@@ -6,17 +6,19 @@ use serde_json::json;
 
 use super::answers::{self, ContentHead};
 use super::error::{ApiError, ApiResult};
-use super::parameters::{parse_address, parse_change, parse_demand, parse_id, parse_listing};
+use super::media_type::{OCTET_STREAM, media_type_of};
+use super::parameters::{
+    parse_address, parse_change, parse_demand, parse_id, parse_listing, parse_write_conditions,
+};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse, old_nodes};
 use crate::base::cid::ACCEPTED_FORMATS;
 use crate::base::consistency::ConsistencyDemand;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
 use crate::interfaces::http;
 use crate::services::files::{FilesCall, PathContents, ReadTarget, WriteOperation};
-
-const OCTET_STREAM: &str = "application/octet-stream";
 
 /// What a request asks of the service.
 enum FilesAction {
@@ -25,7 +27,7 @@ enum FilesAction {
     Write(WriteOperation, serde_json::Value),
 }
 
-fn parse_path_action(request: &ApiRequest, path: VolumePath) -> ApiResult<FilesAction> {
+fn parse_path_action(request: &mut ApiRequest, path: VolumePath) -> ApiResult<FilesAction> {
     if request.is_read() {
         let at = request.query.parsed("at", str::parse::<String>)?;
         let page = parse_listing(&request.query)?;
@@ -37,22 +39,30 @@ fn parse_path_action(request: &ApiRequest, path: VolumePath) -> ApiResult<FilesA
     Ok(FilesAction::Write(operation, named))
 }
 
-fn parse_object_action(request: &ApiRequest) -> ApiResult<FilesAction> {
+fn parse_object_action(request: &mut ApiRequest) -> ApiResult<FilesAction> {
     let id = parse_id(request)?;
-    let write = |operation| FilesAction::Write(operation, json!({ "id": id }));
-    Ok(match id {
-        Some(id) if request.is_read() => FilesAction::Read(ReadTarget::Object(id)),
-        None if request.is_read() => {
-            FilesAction::Read(ReadTarget::Objects(parse_listing(&request.query)?))
+    if request.is_read() {
+        return Ok(FilesAction::Read(match id {
+            Some(id) => ReadTarget::Object(id),
+            None => ReadTarget::Objects(parse_listing(&request.query)?),
+        }));
+    }
+    let conditions = parse_write_conditions(request);
+    let is_plain = conditions == RequestConditions::default();
+    let operation = if request.head.method == Method::DELETE {
+        let id = id.ok_or_else(|| ApiError::bad_request("the id is missing", ACCEPTED_FORMATS))?;
+        match is_plain {
+            true => WriteOperation::DeleteObject(id),
+            false => WriteOperation::DeleteObjectIf(id, conditions),
         }
-        Some(id) if request.head.method == Method::DELETE => {
-            write(WriteOperation::DeleteObject(id))
+    } else {
+        request.prepare_body()?;
+        match is_plain {
+            true => WriteOperation::StoreObject(id),
+            false => WriteOperation::StoreObjectIf(id, conditions),
         }
-        None if request.head.method == Method::DELETE => {
-            return Err(ApiError::bad_request("the id is missing", ACCEPTED_FORMATS));
-        }
-        _ => (request.check_body()).map(|()| write(WriteOperation::StoreObject(id)))?,
-    })
+    };
+    Ok(FilesAction::Write(operation, json!({ "id": id })))
 }
 
 impl ApiGateway {
@@ -82,7 +92,10 @@ impl ApiGateway {
     }
 
     /// A client without access learns that first, whatever else is wrong with its request.
-    fn parse_address(&self, request: &ApiRequest) -> ApiResult<(VolumeName, VolumePath)> {
+    pub(super) fn parse_address(
+        &self,
+        request: &ApiRequest,
+    ) -> ApiResult<(VolumeName, VolumePath)> {
         let parsed = request.check_origin().and_then(|()| parse_address(request));
         if parsed.is_err() {
             (self.files).authorize(&request.credentials(), request.rights())?;
@@ -107,7 +120,7 @@ impl ApiGateway {
             FilesAction::Read(target) => self.read(request, &mut call, target).await,
             FilesAction::Write(operation, named) => {
                 let receipt = self.files.write(&mut call, operation, request).await;
-                receipt.map_or_else(|e| Err(e.into()), |it| Ok(answers::receipt(it, named)))
+                (receipt.map(|it| answers::receipt(it, named))).map_err(|it| request.explain(it))
             }
         };
         if let Some(leader) = call.old_leader {
@@ -154,12 +167,4 @@ impl ApiGateway {
             }
         }
     }
-}
-
-fn media_type_of(path: &VolumePath) -> &'static str {
-    let name = path.as_bytes().rsplit(|byte| *byte == b'/').next();
-    let name = String::from_utf8_lossy(name.unwrap_or_default());
-    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
-    let known = mime_guess::from_ext(extension).first_raw();
-    known.unwrap_or(OCTET_STREAM)
 }

@@ -1,11 +1,12 @@
-//! `GET /v1/health` and `GET /metrics`. Like `/v1/status`, both need no token on loopback.
+//! `GET /v1/health` and `GET /metrics`. Like `/v1/status`, both need no token on loopback,
+//! unless the request has passed a proxy.
 
 use hyper::{Method, StatusCode};
 
 use super::error::{ApiError, ApiResult};
 use super::request::ApiRequest;
 use super::{ApiGateway, ApiResponse};
-use crate::interfaces::http::{build_response, host_is_localhost_or_ip, traffic_bytes};
+use crate::interfaces::http::{build_response, traffic_bytes};
 use crate::services::handover::reports::HealthColor;
 
 /// Returns a method as a label. Clients can invent methods, and must not add series that way.
@@ -16,7 +17,7 @@ pub(super) fn method_label(method: &Method) -> &'static str {
 
 impl ApiGateway {
     fn authorize_monitoring(&self, request: &ApiRequest) -> ApiResult<()> {
-        let is_open = request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers);
+        let is_open = request.peer.is_local_program(&request.head.headers);
         // A scoped token is refused on loopback too, where a proxy may pass it on.
         let credentials = request.credentials();
         let grant = match self.files.authorize(&credentials, request.rights()) {

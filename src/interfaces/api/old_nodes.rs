@@ -64,6 +64,8 @@ pub(super) async fn pass_on(head: &Parts, leader: OldLeader) -> ApiResponse {
     for name in CONNECTION_HEADERS {
         headers.remove(name);
     }
+    // The body is the bare content, even if the client has sent a form.
+    headers.remove(header::CONTENT_TYPE);
     headers.insert(header::CONTENT_LENGTH, leader.body.size().into());
     let answer = timeout(leader.timeout, sender.send_request(outgoing)).await;
     let mut response = (answer.map_err(|_| FilesError::LeaderSilent)?).map_err(broke)?;

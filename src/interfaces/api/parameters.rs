@@ -14,6 +14,7 @@ use crate::base::limit::PATH_BYTES_MAX;
 use crate::base::listing::ListingQuery;
 use crate::base::name::{EntryName, InvalidName};
 use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
 use crate::fs::by_path::{PathChange, PathEdit, WriteAttributes};
 use crate::interfaces::http::parse_conditions;
 
@@ -58,18 +59,23 @@ pub(super) fn parse_id(request: &ApiRequest) -> ApiResult<Option<Cid>> {
 }
 
 /// Returns the change that a request asks for, with its conditions.
-pub(super) fn parse_change(request: &ApiRequest, path: VolumePath) -> ApiResult<PathChange> {
-    let mut conditions = parse_conditions(&request.head.headers);
-    // `If-Modified-Since` applies only to reads.
-    conditions.modified_since = None;
+pub(super) fn parse_change(request: &mut ApiRequest, path: VolumePath) -> ApiResult<PathChange> {
     Ok(PathChange {
         edit: parse_edit(request, &path)?,
         path,
-        conditions,
+        conditions: parse_write_conditions(request),
     })
 }
 
-fn parse_edit(request: &ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
+/// Reads the conditional headers except `If-Modified-Since`, which applies only to reads.
+pub(super) fn parse_write_conditions(request: &ApiRequest) -> RequestConditions {
+    RequestConditions {
+        modified_since: None,
+        ..parse_conditions(&request.head.headers)
+    }
+}
+
+fn parse_edit(request: &mut ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
     let query = &request.query;
     if request.head.method == Method::DELETE {
         let is_recursive = query.flag("recursive")?;
@@ -80,7 +86,7 @@ fn parse_edit(request: &ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
     let ends_with_slash = request.rest.ends_with('/') && query.bytes("subpath").is_none();
     match (query.flag("mkdir")?, rename_to, copy_to) {
         (false, Some(to), None) | (false, None, Some(to)) => Ok(PathEdit::Transfer {
-            to: join_names(split_names(to).collect())?,
+            to: parse_path(to)?,
             is_copy: copy_to.is_some(),
             overwrites,
         }),
@@ -94,7 +100,7 @@ fn parse_edit(request: &ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
             "add the file's name, or create a directory with POST and ?mkdir",
         )),
         (false, None, None) => {
-            request.check_body()?;
+            request.prepare_body()?;
             Ok(PathEdit::Write(WriteAttributes::default()))
         }
         _ => Err(ApiError::bad_request(
@@ -102,6 +108,11 @@ fn parse_edit(request: &ApiRequest, path: &VolumePath) -> ApiResult<PathEdit> {
             "use one of mkdir, rename-to and copy-to",
         )),
     }
+}
+
+/// Parses a path from the root of the volume.
+pub(super) fn parse_path(path: &[u8]) -> ApiResult<VolumePath> {
+    join_names(split_names(path).collect())
 }
 
 fn split_names(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {

@@ -9,6 +9,7 @@ use hyper::header;
 use hyper::http::request::Parts;
 
 use super::error::{ApiError, ApiResult};
+use super::form::{FormDecoder, FormError};
 use super::query::QueryParameters;
 use crate::base::access::AccessRights;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
@@ -26,6 +27,10 @@ pub(super) struct ApiRequest {
     pub(super) query: QueryParameters,
     /// Whether a handler has started to read the body, which tells a waiting client to send it.
     pub(super) is_body_requested: bool,
+    /// Present if the content is the file in a form.
+    pub(super) form: Option<FormDecoder>,
+    /// The cause of a failed upload, if the form is to blame.
+    pub(super) form_error: Option<FormError>,
 }
 
 impl ApiRequest {
@@ -65,7 +70,8 @@ impl ApiRequest {
     }
 
     /// Refuses a body that is too long, or whose headers say that it is not the plain content.
-    pub(super) fn check_body(&self) -> ApiResult<()> {
+    /// From here on, a form reads as the file in it.
+    pub(super) fn prepare_body(&mut self) -> ApiResult<()> {
         let headers = &self.head.headers;
         if (headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it != "identity") {
             let hint = "send it without Content-Encoding";
@@ -75,10 +81,19 @@ impl ApiRequest {
             let error = "a write cannot have a Content-Range";
             return Err(ApiError::bad_request(error, "send the whole content"));
         }
+        if let Some(media_type) = headers.get(header::CONTENT_TYPE) {
+            let media_type = String::from_utf8_lossy(media_type.as_bytes());
+            self.form = FormDecoder::for_media_type(&media_type)?;
+        }
         match self.body.size_hint().lower() <= CONTENT_BYTES_MAX {
             true => Ok(()),
             false => Err(FilesError::ContentTooLong.into()),
         }
+    }
+
+    /// Translates the error of a write that has read the body.
+    pub(super) fn explain(&self, error: FilesError) -> ApiError {
+        self.form_error.map_or_else(|| error.into(), ApiError::from)
     }
 
     /// Reads the rest of the body in the background. Closing the connection under a client that is
@@ -100,6 +115,14 @@ impl UploadSource for ApiRequest {
 
     async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
         self.is_body_requested = true;
-        next_buffer(&mut self.body).await
+        let buffer = next_buffer(&mut self.body).await?;
+        let Some(form) = &mut self.form else {
+            return Ok(buffer);
+        };
+        let decoded = match buffer {
+            Some(buffer) => form.decode(&buffer).map(Some),
+            None => form.finish().map(|()| None),
+        };
+        decoded.map_err(|error| io::Error::other(*self.form_error.insert(error)))
     }
 }

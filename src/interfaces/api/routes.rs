@@ -5,6 +5,7 @@ use hyper::Method;
 /// The code that answers a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ApiHandler {
+    Batch,
     Events,
     Health,
     Hooks,
@@ -76,11 +77,13 @@ const OBJECT: RouteOperations = &[
     ("POST", OBJECT_ACCESS),
     ("DELETE", OBJECT_ACCESS),
 ];
+const BATCH: RouteOperations = &[("POST", &["consistency", "timeout"])];
 const LOCATE: RouteOperations = &[("GET", &["subpath"])];
 const EVENTS: RouteOperations = &[("GET", &["volume", "path", "members", "since"])];
 
 static ROUTES: &[RouteSpec] = &[
     route("/v1/files/{volume}/{path}", ApiHandler::Files, FILES),
+    route("/v1/batch/{volume}", ApiHandler::Batch, BATCH),
     route("/v1/locate/{volume}/{path}", ApiHandler::Locate, LOCATE),
     route("/v1/objects", ApiHandler::Objects, OBJECTS),
     route("/v1/objects/{id}", ApiHandler::Objects, OBJECT),

@@ -83,6 +83,12 @@ pub(super) struct NetworkArgs {
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     plain_http: Option<bool>,
+    /// URL under which clients reach this node, for `cellfs url` and git-lfs [default: none]
+    #[arg(long, value_name = "URL", env = "CELLFS_PUBLIC_URL")]
+    public_url: Option<String>,
+    /// Address or range of a reverse proxy whose X-Forwarded-Proto counts; may be repeated
+    #[arg(long, value_name = "IP[/BITS]", env = "CELLFS_TRUSTED_PROXY")]
+    trusted_proxy: Vec<String>,
     /// Most bytes per second to other nodes, for example 500K [default: none]
     #[arg(long, value_name = "SIZE", env = "CELLFS_UPLOAD_RATE")]
     upload_rate: Option<String>,
@@ -191,6 +197,8 @@ impl NodeArgs {
             tls_cert: self.network.tls_cert.clone(),
             tls_key: self.network.tls_key.clone(),
             plain_http: self.network.plain_http,
+            public_url: self.network.public_url.clone(),
+            trusted_proxy: list(&self.network.trusted_proxy),
             before_accept: self.network.before_accept.clone(),
             name: self.name.clone(),
             read_only: self.read_only,

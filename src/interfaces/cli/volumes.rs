@@ -105,8 +105,9 @@ pub(super) struct UrlArgs {
     /// Include a token that allows pushing
     #[arg(long)]
     write: bool,
-    /// Host for the URL, with an optional port [default: the --listen address; for a wildcard
-    /// address 127.0.0.1, or with TLS or --plain-http the first address advertised to peers]
+    /// Host for the URL, with an optional port [default: the node's --public-url, or else its
+    /// --listen address; for a wildcard address 127.0.0.1, or with TLS or --plain-http the first
+    /// address advertised to peers]
     #[arg(long, value_name = "HOST[:PORT]")]
     host: Option<String>,
     #[command(flatten)]

@@ -43,13 +43,17 @@ impl RequestedRange {
     }
 }
 
+/// Splits a list of entity tags, and removes their quotes.
+pub(crate) fn parse_tags(list: &str) -> impl Iterator<Item = String> {
+    list.split(',').map(|tag| tag.trim().replace('"', ""))
+}
+
 /// Reads the conditional headers. A malformed date is ignored, as RFC 9110 demands.
 pub(crate) fn parse_conditions(headers: &HeaderMap) -> RequestConditions {
     let tags = |name: HeaderName| {
         let values = headers.get_all(&name).iter();
         let lists = values.map(|value| value.to_str().unwrap_or_default());
-        let tags = lists.flat_map(|list| list.split(','));
-        let tags = tags.map(|tag| tag.trim().replace('"', ""));
+        let tags = lists.flat_map(parse_tags);
         headers.contains_key(&name).then(|| tags.collect())
     };
     let seconds = |name: HeaderName| {

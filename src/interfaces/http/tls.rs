@@ -1,28 +1,116 @@
-//! Certificate and key of the HTTP port.
+//! Certificate and key of the HTTP port, which follow their files while the node runs.
+//!
+//! Invariant: only a certificate with its matching key replaces the served pair, so a renewal may
+//! write the two files one after the other.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
+use tokio_rustls::rustls::sign::CertifiedKey;
 
+use crate::base::certificate::{CertificateState, parse_validity};
+use crate::base::config::TlsFiles;
+use crate::base::jobs::{self, Jobs};
+use crate::base::sync::lock;
 use crate::base::text_file;
 use crate::control::failure::{CommandError, CommandResult};
 
-/// Loads a certificate chain and private key.
+/// How often the files are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Loads a certificate chain and private key, once.
 ///
 /// # Errors
 /// Fails if the files are unreadable or do not match.
 pub fn load(cert: &Path, key: &Path) -> CommandResult<Arc<ServerConfig>> {
-    let chain = read_pem(cert, "certificate", parse_chain)?;
+    let (cert, key) = (cert.to_owned(), key.to_owned());
+    PortCertificate::load(TlsFiles { cert, key })?.server_config()
+}
+
+/// The certificate that new connections get.
+#[derive(Debug)]
+pub(crate) struct PortCertificate {
+    files: TlsFiles,
+    served: Mutex<Arc<CertifiedKey>>,
+}
+
+impl PortCertificate {
+    pub(crate) fn load(files: TlsFiles) -> CommandResult<Arc<Self>> {
+        let chain = read_pem(&files.cert, "certificate", parse_chain)?;
+        let served = Mutex::new(pair_with_key(chain, &files.key)?);
+        Ok(Arc::new(Self { files, served }))
+    }
+
+    pub(crate) fn server_config(self: &Arc<Self>) -> CommandResult<Arc<ServerConfig>> {
+        let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = (builder.with_safe_default_protocol_versions()).map_err(CommandError::bug)?;
+        let builder = builder.with_no_client_auth();
+        Ok(Arc::new(builder.with_cert_resolver(self.clone())))
+    }
+
+    /// Starts the job that takes over renewed files and keeps the node's health informed.
+    pub(crate) fn start_reloading(
+        self: Arc<Self>,
+        all: &Jobs,
+        health: Arc<Mutex<CertificateState>>,
+    ) {
+        self.report(&health, None);
+        all.spawn("certificate", move || {
+            let (this, health) = (self.clone(), health.clone());
+            async move {
+                loop {
+                    tokio::time::sleep(RELOAD_INTERVAL).await;
+                    jobs::note_run();
+                    let reloading = this.clone();
+                    let result = tokio::task::spawn_blocking(move || reloading.reload()).await;
+                    let result = result.unwrap_or_else(|error| Err(CommandError::bug(error)));
+                    this.report(&health, result.err().map(|failure| failure.what));
+                }
+            }
+        });
+    }
+
+    /// Blocking.
+    fn reload(&self) -> CommandResult<()> {
+        let chain = read_pem(&self.files.cert, "certificate", parse_chain)?;
+        if chain != lock(&self.served).cert {
+            let renewed = pair_with_key(chain, &self.files.key)?;
+            *lock(&self.served) = renewed;
+            tracing::info!("the HTTP port uses a new TLS certificate");
+        }
+        Ok(())
+    }
+
+    fn report(&self, health: &Mutex<CertificateState>, reload_failure: Option<String>) {
+        let served = lock(&self.served).clone();
+        *lock(health) = CertificateState {
+            path: self.files.cert.clone(),
+            validity: served.cert.first().and_then(|der| parse_validity(der)),
+            reload_failure,
+        };
+    }
+}
+
+impl ResolvesServerCert for PortCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(lock(&self.served).clone())
+    }
+}
+
+fn pair_with_key(
+    chain: Vec<CertificateDer<'static>>,
+    key: &Path,
+) -> CommandResult<Arc<CertifiedKey>> {
     let key = read_pem(key, "private key", PrivateKeyDer::from_pem_slice)?;
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-        .map_err(|e| tls_error(format!("the certificate and the key cannot be used: {e}")))?;
-    Ok(Arc::new(config))
+    let pair = CertifiedKey::from_der(chain, key, &ring::default_provider());
+    pair.map(Arc::new)
+        .map_err(|e| tls_error(format!("the certificate and the key cannot be used: {e}")))
 }
 
 fn tls_error(what: String) -> CommandError {

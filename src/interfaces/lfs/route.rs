@@ -8,6 +8,7 @@ use hyper::{Method, Request, StatusCode, Uri};
 use super::LfsGateway;
 use super::call::LfsCall;
 use super::wire::{LfsErrorResponse, LfsHandlerResult, error_response};
+use crate::base::config::PublicUrl;
 use crate::base::id::VolumeName;
 use crate::interfaces::http::{HttpPeer, with_allow};
 use crate::storage::chunk::Sha256;
@@ -51,7 +52,10 @@ pub(super) async fn serve(
     }
     match route {
         LfsRoute::Batch => {
-            let base = base_url(request.uri(), request.headers(), peer, &call.volume)?;
+            let base = match request.extensions().get::<PublicUrl>() {
+                Some(public) => format!("{public}/{}.git/info/lfs", call.volume),
+                None => base_url(request.uri(), request.headers(), peer, &call.volume)?,
+            };
             call.batch(request, &base).await
         }
         LfsRoute::Download(id) => call.download(&request, id).await,

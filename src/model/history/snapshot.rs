@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lru::LruCache;
 
+use super::change_time::change_time;
 use super::{HistoryResult, VolumeHistory};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
@@ -372,6 +373,18 @@ impl VolumeSnapshot {
             out.push(entry);
         }
         Ok(out)
+    }
+
+    /// Returns the [`change_time`] of a path, if the snapshot has records.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn change_time(&self, path: &VolumePath) -> HistoryResult<Option<i64>> {
+        let Some(state) = self.state() else {
+            return Ok(None);
+        };
+        let src = self.history.source(&*self.stage);
+        change_time((src, &state), self.history.repo.commit_times(), path)
     }
 
     /// Looks up a path. The empty path is the root.

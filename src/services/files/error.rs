@@ -23,7 +23,7 @@ pub(crate) const CONTENT_BYTES_MAX: u64 = 1 << 40;
 /// The most uploads into temporary files at once.
 pub(super) const UPLOADS_MAX: usize = 64;
 /// The most changes in one commit.
-pub(super) const BATCH_CHANGES_MAX: usize = 10_000;
+pub(crate) const BATCH_CHANGES_MAX: usize = 10_000;
 /// The most bytes in the small files of a batch, which pass through memory together.
 pub(super) const BATCH_BYTES_MAX: u64 = 256 << 20;
 

@@ -16,6 +16,8 @@ use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 use crate::base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
 use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
+use crate::fs::by_path::PathRefusal;
 use crate::services::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::services::objects::SharedObjectBytes;
 use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
@@ -32,7 +34,24 @@ fn describe(id: Cid, size: u64, time_ms: u64) -> EntryDescription {
     }
 }
 
+fn check_conditions(
+    conditions: Option<&RequestConditions>,
+    id: Option<Cid>,
+    exists: bool,
+) -> FilesResult<()> {
+    let id = id.map(|id| id.to_string()).unwrap_or_default();
+    if conditions.is_none_or(|it| it.permit_write(exists.then_some(id.as_str()))) {
+        return Ok(());
+    }
+    let name = VolumePath::new(id.as_bytes()).unwrap_or_default();
+    Err(PathRefusal::ConditionFailed(name, exists.then_some(id)).into())
+}
+
 impl FilesStore {
+    fn is_listed(&self, volume: &Volume, id: Cid) -> bool {
+        (self.catalog_entry(volume, id)).is_some_and(|entry| entry.fate != ObjectFate::Deleted)
+    }
+
     fn catalog_entry(&self, volume: &Volume, id: Cid) -> Option<CatalogEntry> {
         match id {
             Cid::File(sha256) => self.objects.catalog.entry(volume.name(), &sha256),
@@ -109,7 +128,11 @@ impl FilesStore {
         volume: Arc<Volume>,
         expected: Option<Cid>,
         body: ReceivedBody,
+        conditions: Option<&RequestConditions>,
     ) -> FilesResult<LocalWrite> {
+        // Refused content must not reach the chunk store, where its id would find it.
+        let listed = expected.filter(|id| self.is_listed(&volume, *id));
+        check_conditions(conditions, expected, listed.is_some())?;
         let expected = match expected {
             Some(Cid::File(sha256)) => Some(Sha256(sha256)),
             Some(id) => return Err(FilesError::WrongId(format!("{id} names a git object"))),
@@ -120,9 +143,11 @@ impl FilesStore {
         let add = move |it: &Self| Ok(index.add_expecting(it.spool(&into, body)?, expected)?);
         let head = self.on_disk(add).await?;
         let id = Cid::File(head.sha256.0);
-        let known = self.catalog_entry(&volume, id);
+        let _changing = self.object_changes.lock().await;
+        let is_created = !self.is_listed(&volume, id);
+        check_conditions(conditions, Some(id), !is_created)?;
         let written = WrittenEntry {
-            is_created: known.is_none_or(|entry| entry.fate == ObjectFate::Deleted),
+            is_created,
             etag: Some(id.to_string()),
         };
         let object = (head.sha256, head.len);
@@ -133,13 +158,13 @@ impl FilesStore {
         &self,
         volume: &Arc<Volume>,
         id: Cid,
+        conditions: Option<&RequestConditions>,
     ) -> FilesResult<LocalWrite> {
         let not_found = || FilesError::NoObject(id, volume.name().clone());
         let Cid::File(sha256) = id else {
             return Err(not_found());
         };
-        let known = self.catalog_entry(volume, id);
-        let len = match known {
+        let len = match self.catalog_entry(volume, id) {
             Some(entry) => entry.len,
             // The entry may still be on its way, and content of the first release has none.
             None => {
@@ -148,9 +173,12 @@ impl FilesStore {
                 found.map_err(|_| not_found())?.length
             }
         };
+        let _changing = self.object_changes.lock().await;
+        let known = self.catalog_entry(volume, id);
+        let was_deleted = known.is_some_and(|entry| entry.fate == ObjectFate::Deleted);
+        check_conditions(conditions.filter(|_| !was_deleted), Some(id), true)?;
         let (object, written) = ((Sha256(sha256), len), WrittenEntry::default());
         let mut done = (self.record(volume, object, ObjectFate::Deleted, written)).await?;
-        let was_deleted = known.is_some_and(|entry| entry.fate == ObjectFate::Deleted);
         done.missing = was_deleted.then(not_found);
         Ok(done)
     }

@@ -14,6 +14,7 @@ use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
 use crate::base::listing::{EntryDescription, ListingPage, ListingQuery};
 use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
 use crate::fs::by_path::{PathChange, PathEdit};
 use crate::services::approval::WriteProposal;
 use crate::services::levels::reports::ReplicaReport;
@@ -45,6 +46,10 @@ pub(crate) enum WriteOperation {
     StoreObject(Option<Cid>),
     /// Deletes an object on all nodes.
     DeleteObject(Cid),
+    /// [`Self::StoreObject`] with conditions. The tag of an object is its id.
+    StoreObjectIf(Option<Cid>, RequestConditions),
+    /// [`Self::DeleteObject`] with conditions.
+    DeleteObjectIf(Cid, RequestConditions),
 }
 
 /// The result of a read.
@@ -52,6 +57,7 @@ pub(crate) enum WriteOperation {
 pub(crate) enum PathContents {
     /// A file, the target of a symbolic link, or an object, which has no modification time.
     File {
+        /// Its time tells when the path got this content, which is not the file's own time.
         description: EntryDescription,
         /// The version of the volume that was read.
         version: Option<String>,
@@ -201,8 +207,10 @@ impl WriteOperation {
                 return Err(FilesError::BatchLength);
             }
             Self::Paths(changes) => changes.iter().map(WritePart::of_path).collect(),
-            Self::StoreObject(id) => object("put-object", *id),
-            Self::DeleteObject(id) => object("delete-object", Some(*id)),
+            Self::StoreObject(id) | Self::StoreObjectIf(id, _) => object("put-object", *id),
+            Self::DeleteObject(id) | Self::DeleteObjectIf(id, _) => {
+                object("delete-object", Some(*id))
+            }
         })
     }
 }

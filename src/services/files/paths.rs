@@ -14,6 +14,7 @@ use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
 use crate::base::access::AccessGrant;
+use crate::base::clock;
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
@@ -184,7 +185,10 @@ fn read_contents(
     if let Some(dir) = entry.dir {
         return Ok(PathContents::Directory(reader.list((path, dir), page)?));
     }
-    let description = reader.describe(&entry)?;
+    let mut description = reader.describe(&entry)?;
+    // A plain git commit has no such time, and its branch can move backwards at any moment.
+    let changed = reader.snapshot.change_time(path)?;
+    description.modified = changed.unwrap_or_else(|| clock::now_ns() / 1_000_000_000);
     volume.check_readable(entry.kind, entry.blob)?;
     let content = match entry.kind {
         FileKind::Large => StoredContent::Streamed(Box::new(LargeFileReader {

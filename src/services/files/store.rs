@@ -48,6 +48,8 @@ pub(crate) struct FilesStore {
     pub(crate) leaders: Arc<LeaderService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) hot_files: HotFileCache,
+    /// Held from judging the conditions of an object until the catalog has the change.
+    pub(crate) object_changes: tokio::sync::Mutex<()>,
 }
 
 /// A read token sees what a clone has, which is not the ignored files.
@@ -330,10 +332,18 @@ impl FilesBackend for Arc<FilesStore> {
             }
             WriteOperation::StoreObject(id) => {
                 let body = bodies.pop().unwrap_or_default();
-                self.store_object(self.volume(volume)?, id, body).await?
+                self.store_object(self.volume(volume)?, id, body, None)
+                    .await?
+            }
+            WriteOperation::StoreObjectIf(id, conditions) => {
+                let body = bodies.pop().unwrap_or_default();
+                (self.store_object(self.volume(volume)?, id, body, Some(&conditions))).await?
+            }
+            WriteOperation::DeleteObjectIf(id, conditions) => {
+                (self.delete_object(&self.volume(volume)?, id, Some(&conditions))).await?
             }
             WriteOperation::DeleteObject(id) => {
-                self.delete_object(&self.volume(volume)?, id).await?
+                self.delete_object(&self.volume(volume)?, id, None).await?
             }
         };
         let (mut receipt, started) = (done.receipt, Instant::now());

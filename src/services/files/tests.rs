@@ -512,7 +512,7 @@ async fn uploads_and_batches_are_bounded() {
     let lazy = &mut call("write", "lazy");
     let stalled = service.write(lazy, batch([put("a")]), &[]).await;
     assert_eq!(stalled, Err(FilesError::UploadStalled));
-    let long = batch((0..=error::BATCH_CHANGES_MAX).map(|_| put("a")));
+    let long = batch((0..=BATCH_CHANGES_MAX).map(|_| put("a")));
     assert_eq!(
         service.write(lazy, long, &[]).await,
         Err(FilesError::BatchLength)

@@ -59,7 +59,11 @@ impl ReceivedBody {
     ) -> FilesResult<Self> {
         let mut start = Vec::new();
         while start.len() as u64 <= SMALL_FILE_BYTES_MAX {
-            match source.next_buffer().await.map_err(upload_failed)? {
+            match source
+                .next_buffer()
+                .await
+                .map_err(FilesError::from_upload)?
+            {
                 Some(buffer) => start.extend_from_slice(&buffer),
                 None => return Ok(Self::Buffered(start)),
             }
@@ -77,7 +81,10 @@ impl ReceivedBody {
             if send.send(buffer).await.is_err() {
                 break;
             }
-            next = source.next_buffer().await.map_err(upload_failed)?;
+            next = source
+                .next_buffer()
+                .await
+                .map_err(FilesError::from_upload)?;
         }
         drop(send);
         let path = writing.await.map_err(FilesError::failed)??;
@@ -103,10 +110,13 @@ impl ReceivedBody {
     }
 }
 
-fn upload_failed(error: io::Error) -> FilesError {
-    match error.kind() {
-        io::ErrorKind::TimedOut => FilesError::UploadStalled,
-        _ => FilesError::UploadBroken(error.to_string()),
+impl FilesError {
+    /// Translates an error of an [`UploadSource`].
+    pub(crate) fn from_upload(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::TimedOut => Self::UploadStalled,
+            _ => Self::UploadBroken(error.to_string()),
+        }
     }
 }
 

@@ -67,6 +67,7 @@ impl HealthService {
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
+        warnings.extend(self.certificate_problems().into_iter().map(|it| it.1));
         let is_paused = peers.is_some_and(|it| it.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();

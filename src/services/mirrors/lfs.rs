@@ -43,7 +43,7 @@ pub(super) struct LargeFileMirror {
     service: Arc<MirrorService>,
     client: LfsClient,
     uploads: Mutex<UploadProgress>,
-    downloads: Mutex<DownloadProgress>,
+    downloads: Mutex<LfsDownloadProgress>,
 }
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ struct UploadProgress {
 }
 
 #[derive(Default)]
-struct DownloadProgress {
+struct LfsDownloadProgress {
     /// Whether the folder is known to show no pointer in place of a file.
     is_folder_complete: bool,
     /// What the downloads of this round could not get.

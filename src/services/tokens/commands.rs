@@ -239,6 +239,10 @@ impl TokenService {
         } else {
             &self.secrets.read
         };
+        if let (None, Some(public)) = (host, &self.options.proxy.public_url) {
+            let base = public.with_credentials(&format!("cell:{token}"));
+            return Ok(format!("{base}/{volume}.git"));
+        }
         let scheme = if self.options.tls.is_some() {
             "https"
         } else {

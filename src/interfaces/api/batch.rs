@@ -1,0 +1,293 @@
+//! `POST /v1/batch/VOLUME`: changes in a JSON body that become one commit, or fail together.
+//!
+//! Invariant: the body is read only for a client with a write token. Every error that concerns one
+//! change names that change by its index.
+
+use std::io;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use data_encoding::{BASE64, BASE64_NOPAD};
+use hyper::body::Body;
+use serde::Deserialize;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::error::{ApiError, ApiResult};
+use super::parameters::{parse_demand, parse_path};
+use super::request::ApiRequest;
+use super::{ApiGateway, ApiResponse, answers};
+use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
+use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
+use crate::interfaces::http::{parse_conditions, parse_tags, set_header};
+use crate::services::files::{
+    BATCH_CHANGES_MAX, FilesCall, FilesError, UploadSource, WriteOperation,
+};
+
+/// The longest body, which passes through memory whole.
+const BODY_BYTES_MAX: usize = 128 << 20;
+/// A longer body needs one of the [`LARGE_BATCHES_MAX`] slots.
+const SMALL_BODY_BYTES_MAX: usize = 1 << 20;
+pub(super) const LARGE_BATCHES_MAX: usize = 4;
+
+const BODY_HINT: &str = r#"send {"changes": [{"op": "write", "path": "a", "text": "b"}]}"#;
+const CHANGE_HINT: &str = "a change has op and path; write takes text or base64, delete takes \
+                           recursive, and rename and copy take to and overwrite";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BatchBody<'a> {
+    #[serde(borrow)]
+    changes: Vec<&'a RawValue>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum BatchVerb {
+    Write,
+    Mkdir,
+    Delete,
+    Rename,
+    Copy,
+}
+
+/// A path as listings show it.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "a path is a string or an array of bytes")]
+enum BatchPath {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl BatchPath {
+    fn parse(&self) -> ApiResult<VolumePath> {
+        parse_path(match self {
+            Self::Text(text) => text.as_bytes(),
+            Self::Bytes(bytes) => bytes,
+        })
+    }
+}
+
+/// An unknown field is an error, so that a misspelled condition cannot weaken a write.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BatchChange {
+    op: BatchVerb,
+    path: BatchPath,
+    text: Option<String>,
+    base64: Option<String>,
+    to: Option<BatchPath>,
+    overwrite: Option<bool>,
+    recursive: Option<bool>,
+    #[serde(default, deserialize_with = "deserialize_tags")]
+    if_match: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "deserialize_tags")]
+    if_none_match: Option<Vec<String>>,
+}
+
+/// Refuses `null`, which a script sends when it has failed to get the tag.
+fn deserialize_tags<'de, D>(from: D) -> Result<Option<Vec<String>>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+{
+    Ok(Some(parse_tags(&String::deserialize(from)?).collect()))
+}
+
+impl BatchChange {
+    /// Returns the change, and the content if it is a write.
+    fn parse(json: &RawValue) -> ApiResult<(PathChange, Option<Bytes>)> {
+        let invalid = |why: &dyn std::fmt::Display| ApiError::bad_request(why, CHANGE_HINT);
+        let given: Self = serde_json::from_str(json.get()).map_err(|error| invalid(&error))?;
+        let content = match (given.text, given.base64) {
+            (Some(_), Some(_)) => return Err(invalid(&"both text and base64 are given")),
+            (None, Some(encoded)) => Some(decode_base64(encoded)?),
+            (text, None) => text.map(Bytes::from),
+        };
+        let options = (given.overwrite, given.recursive);
+        let edit = match (given.op, &content, given.to, options) {
+            (BatchVerb::Write, Some(_), None, (None, None)) => {
+                PathEdit::Write(WriteAttributes::default())
+            }
+            (BatchVerb::Mkdir, None, None, (None, None)) => {
+                PathEdit::MakeDirectory(WriteAttributes::default())
+            }
+            (BatchVerb::Delete, None, None, (None, recursive)) => PathEdit::Delete {
+                is_recursive: recursive.unwrap_or(false),
+            },
+            (BatchVerb::Rename | BatchVerb::Copy, None, Some(to), (overwrite, None)) => {
+                PathEdit::Transfer {
+                    to: to.parse()?,
+                    is_copy: given.op == BatchVerb::Copy,
+                    overwrites: overwrite.unwrap_or(true),
+                }
+            }
+            _ => return Err(invalid(&"the fields do not suit the op")),
+        };
+        let change = PathChange {
+            path: given.path.parse()?,
+            edit,
+            conditions: RequestConditions {
+                if_match: given.if_match,
+                if_none_match: given.if_none_match,
+                ..RequestConditions::default()
+            },
+        };
+        Ok((change, content))
+    }
+}
+
+/// Accepts the line breaks that `base64` prints, and missing padding.
+fn decode_base64(encoded: String) -> ApiResult<Bytes> {
+    let mut digits = encoded.into_bytes();
+    digits.retain(|byte| !byte.is_ascii_whitespace());
+    let decoded = match digits.ends_with(b"=") {
+        true => BASE64.decode(&digits),
+        false => BASE64_NOPAD.decode(&digits),
+    };
+    decoded.map(Bytes::from).map_err(|error| {
+        let hint = "use the standard alphabet, with + and /";
+        ApiError::bad_request(format!("the content is not base64: {error}"), hint)
+    })
+}
+
+/// The content of a batch's writes. `None` ends a write.
+struct BatchContents(std::vec::IntoIter<Option<Bytes>>);
+
+#[async_trait]
+impl UploadSource for BatchContents {
+    /// The content has arrived already, so an early refusal saves nothing.
+    fn is_long(&self) -> bool {
+        false
+    }
+
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
+        Ok(self.0.next().flatten())
+    }
+}
+
+fn parse_batch(body: &[u8]) -> ApiResult<(Vec<PathChange>, BatchContents)> {
+    let batch: BatchBody<'_> = serde_json::from_slice(body).map_err(|error| {
+        ApiError::bad_request(format!("the body is not a batch: {error}"), BODY_HINT)
+    })?;
+    if batch.changes.len() > BATCH_CHANGES_MAX {
+        let hint = "send the changes in several batches";
+        return Err(ApiError::too_large(FilesError::BatchLength, hint));
+    }
+    if batch.changes.is_empty() {
+        return Err(ApiError::bad_request(FilesError::BatchLength, BODY_HINT));
+    }
+    let (mut changes, mut contents) = (Vec::new(), Vec::new());
+    for (index, json) in batch.changes.into_iter().enumerate() {
+        let (change, content) = BatchChange::parse(json).map_err(|it| it.in_change(index))?;
+        changes.push(change);
+        contents.extend(content.into_iter().flat_map(|bytes| [Some(bytes), None]));
+    }
+    Ok((changes, BatchContents(contents.into_iter())))
+}
+
+/// Returns the index of the change that has caused an error, if the error concerns a path.
+fn find_culprit(error: &FilesError, changes: &[PathChange]) -> Option<usize> {
+    use PathRefusal as P;
+    let names = |change: &PathChange, test: &dyn Fn(&VolumePath) -> bool| {
+        test(&change.path) || change.destination().is_some_and(test)
+    };
+    let mut all = changes.iter();
+    let refusal = match error {
+        FilesError::Path(refusal) => refusal,
+        FilesError::OutOfScope(_, scope) => {
+            return all.position(|change| names(change, &|it| !it.starts_with(scope)));
+        }
+        _ => return None,
+    };
+    match refusal {
+        P::ConditionFailed(path, tag) => {
+            all.position(|it| it.path == *path && !it.conditions.permit_write(tag.as_deref()))
+        }
+        // The path is a file, which some change takes for a directory.
+        P::NotDirectory(path) => all.position(|change| {
+            let is_mkdir = matches!(change.edit, PathEdit::MakeDirectory(_));
+            names(change, &|it| {
+                it.starts_with(path) && (is_mkdir || it != path)
+            })
+        }),
+        P::Exists(path) => all.position(|change| change.destination() == Some(path)),
+        P::Overlap(path) => all.rposition(|change| names(change, &|it| it == path)),
+        P::NotFound(path) | P::NotEmpty(path) | P::IntoItself(path) | P::TooManyEntries(path) => {
+            all.position(|it| it.path == *path && !matches!(it.edit, PathEdit::Write(_)))
+        }
+        P::IsDirectory(path) | P::Reserved(path) | P::InvalidAttributes(path, _) => {
+            all.position(|change| names(change, &|it| it == path))
+        }
+    }
+}
+
+impl ApiGateway {
+    pub(super) async fn serve_batch(&self, request: &mut ApiRequest) -> ApiResponse {
+        let (volume, path) = self.parse_address(request)?;
+        let credentials = request.credentials();
+        (self.files).authorize(&credentials, request.rights())?;
+        if !path.is_root() {
+            let hint = "use /v1/batch/VOLUME, and name whole paths in the body";
+            return Err(ApiError::not_found("a batch has no path in its URL", hint));
+        }
+        if parse_conditions(&request.head.headers) != RequestConditions::default() {
+            let hint = "give if_match or if_none_match with each change";
+            return Err(ApiError::bad_request("a batch has no ETag or date", hint));
+        }
+        let demand = parse_demand(&request.query)?;
+        let (body, _slot) = self.receive_batch(request).await?;
+        let parsed = tokio::task::spawn_blocking(move || parse_batch(&body)).await;
+        let (changes, mut contents) = parsed.map_err(ApiError::failed)??;
+        let mut call = FilesCall::new(credentials, volume, demand);
+        let operation = WriteOperation::Paths(changes.clone());
+        let mut response = match self.files.write(&mut call, operation, &mut contents).await {
+            Ok(receipt) => {
+                let results = changes.iter().zip(&receipt.entries).map(|(change, entry)| {
+                    let path = change.destination().unwrap_or(&change.path);
+                    json!({ "path": path, "etag": entry.etag, "created": entry.is_created })
+                });
+                let body = json!({ "changes": results.collect::<Vec<_>>() });
+                answers::report_write(&receipt, hyper::StatusCode::OK, body)
+            }
+            Err(error) => match find_culprit(&error, &changes) {
+                Some(index) => ApiError::from(error).in_change(index).into_response(),
+                None => ApiError::from(error).into_response(),
+            },
+        };
+        if let Some(leader) = call.leader {
+            set_header(&mut response, answers::NODE_HEADER, leader);
+        }
+        Ok(response)
+    }
+
+    /// Reads the body. A long one comes with its slot.
+    async fn receive_batch(
+        &self,
+        request: &mut ApiRequest,
+    ) -> ApiResult<(Vec<u8>, Option<tokio::sync::SemaphorePermit<'_>>)> {
+        request.prepare_body()?;
+        let declared = usize::try_from(request.body.size_hint().lower()).unwrap_or(usize::MAX);
+        let (mut body, mut slot) = (Vec::new(), None);
+        loop {
+            let len = declared.max(body.len());
+            if len > BODY_BYTES_MAX {
+                let error = format!("the batch is longer than the limit of {BODY_BYTES_MAX} bytes");
+                let hint = "upload large files with PUT, and rename them in the batch";
+                return Err(ApiError::too_large(error, hint));
+            }
+            if len > SMALL_BODY_BYTES_MAX && slot.is_none() {
+                slot = Some(self.large_batches.try_acquire().map_err(|_| {
+                    let limit = format!("{LARGE_BATCHES_MAX} large batches at once");
+                    let error = format!("the node has reached its limit of {limit}");
+                    ApiError::too_many(error, "try again in a moment, or use another node")
+                })?);
+            }
+            match request.next_buffer().await {
+                Ok(Some(buffer)) => body.extend_from_slice(&buffer),
+                Ok(None) => return Ok((body, slot)),
+                Err(error) => return Err(request.explain(FilesError::from_upload(error))),
+            }
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! When a path got its present content on this node.
+//!
+//! A file's own modification time cannot tell: programs set it freely, and it moves with the file.
+//! The commits that wrote the file, or moved the file or a directory above it, can.
+
+use super::HistoryResult;
+use crate::base::commit_time::CommitTimes;
+use crate::base::id::FileId;
+use crate::base::path::VolumePath;
+use crate::model::merge::visible;
+use crate::model::record::RecordStore;
+use crate::model::record::model::FileKind;
+use crate::model::record::state::RecordState;
+
+/// Returns the second since 1970 in which the last of those commits took effect on this node, which
+/// is never in the future. A missing path has no such time.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn change_time(
+    (src, state): (RecordStore<'_>, &RecordState),
+    times: &CommitTimes,
+    path: &VolumePath,
+) -> HistoryResult<Option<i64>> {
+    let (mut dirs, mut stamps) = (vec![FileId::ROOT], Vec::new());
+    for name in path.names() {
+        let Some(entry) = visible::lookup(src, state, &dirs, &name)? else {
+            return Ok(None);
+        };
+        for version in entry.versions.iter().chain(&entry.link_records) {
+            let Some(record) = state.record(src, version.id)? else {
+                continue;
+            };
+            stamps.extend(record.visible_location().map(|location| location.stamp));
+            if entry.kind != FileKind::Dir {
+                stamps.extend(record.visible_versions().iter().map(|it| it.stamp));
+            }
+        }
+        dirs = entry.dirs;
+    }
+    let arrivals = stamps.into_iter().map(|it| times.time_of(it).arrived_ms);
+    Ok(arrivals.max().and_then(|ms| i64::try_from(ms / 1000).ok()))
+}
