@@ -270,3 +270,15 @@ fn purge_finds_a_version_that_a_concurrent_head_still_has() {
     let report = run_sequence("the purge", &steps, None).expect("no violation");
     assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
 }
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_rollback_on_the_server_reaches_every_folder() {
+    const STEPS: &str = "join n2 share; write n1 a/1 large; settle; mirror n1 both; roll-back n2;
+        write n1 a/2 small; settle";
+    let steps = parse_steps(STEPS).expect("valid steps");
+    let report = run_sequence("the rollback", &steps, None).expect("no violation");
+    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
+    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+}

@@ -52,6 +52,8 @@ const MOTIFS: &[&str] = &[
     // A mirror falls behind a cut.
     "write A F small; mirror A ?; server off; write A F small; write A G small;
      policy A second+history; gc A; server on",
+    // A mirror's server takes a commit back.
+    "write A F ?; mirror A both; | write B G small; | stop C; roll-back B; write A E small; settle",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

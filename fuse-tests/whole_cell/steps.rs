@@ -69,6 +69,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("mirrors", "mirror", &[Running, Word(&["push", "both"])], mirrors::add),
     kind("mirrors", "unmirror", &[Running], mirrors::remove),
     kind("mirrors", "server", &[Word(&["commit", "off", "on"])], mirrors::change_server),
+    kind("mirrors", "roll-back", &[Running], mirrors::roll_back),
     kind("members", "join", &[Machine, KEEP], members::join),
     kind("members", "drain", &[Running, Member], members::drain),
     kind("members", "undrain", &[Running, Member], members::cancel_drain),

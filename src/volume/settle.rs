@@ -243,7 +243,7 @@ impl VolumeWorker<'_> {
         let mut overdue = HashSet::new();
         awaited.inodes.retain(|ino| {
             let since = table.finished.since.get(ino).filter(|at| **at <= began);
-            let Some(inode) = since.and(table.inodes.get(ino)) else {
+            let Some(inode) = since.and_then(|_| table.inodes.get(ino)) else {
                 return false;
             };
             let is_hashing = is_finished(inode) && volume.needs_prehash(inode).is_some();

@@ -90,19 +90,55 @@ pub(super) fn remove(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Switches the server off or on, or lets a colleague push a commit to it.
 pub(super) fn change_server(cell: &mut Cell, step: &Step) -> StepResult {
+    let server = cell.mirror.as_ref().ok_or(Interruption::Skipped)?;
+    match step.word(0) {
+        "commit" => push_as_colleague(cell).map(drop),
+        word => server.switch(word == "on"),
+    }
+}
+
+/// Pushes a new file to the server. Returns the clone and the file's name.
+fn push_as_colleague(cell: &mut Cell) -> StepResult<(PathBuf, String)> {
     let (clone, top) = (cell.scratch(), cell.lab.path(""));
     let server = cell.mirror.as_mut().ok_or(Interruption::Skipped)?;
-    if step.word(0) != "commit" {
-        return server.switch(step.word(0) == "on");
-    }
     let tip = rev(&server.repository, "main").ok_or(Interruption::Skipped)?;
     server.must_follow &= server.pulls;
     let source = server.repository.display().to_string();
     git(&top, &["clone", "-q", "--no-local", &source, "scratch"]);
-    fs::write(clone.join(format!("colleague-{tip}")), "hello\n").expect("written");
+    let name = format!("colleague-{tip}");
+    fs::write(clone.join(&name), "hello\n").expect("written");
     commit_all(&clone, "Add a greeting");
     // The mirror may have pushed meanwhile.
-    cell.git(1, &clone, &["push", "-q"]).accept().map(drop)
+    cell.git(1, &clone, &["push", "-q"]).accept()?;
+    Ok((clone, name))
+}
+
+/// Lets a colleague push a file, and take the commit back by force once the folder shows the file.
+pub(super) fn roll_back(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let is_pulling = |it: &MirrorServer| it.pulls && it.must_follow;
+    require(cell.mirror.as_ref().is_some_and(is_pulling))?;
+    require(cell.reachable_from(node) == cell.running())?;
+    let (clone, name) = push_as_colleague(cell)?;
+    let (server, file) = (
+        cell.mirror.as_ref().expect("a server"),
+        cell.path(node, &name),
+    );
+    let patience = cell.add_link_time(SOON);
+    server.add_to(cell, node).accept()?;
+    if !eventually(patience, || file.exists()) {
+        return Err(Interruption::Refused("the mirror does not pull".to_owned()));
+    }
+    // The lease fails if the mirror has pushed meanwhile, so only the colleague's commit is dropped.
+    let rollback = ["push", "-q", "--force-with-lease", "origin", "HEAD~:main"];
+    cell.git(1, &clone, &rollback).accept()?;
+    server.add_to(cell, node).accept()?;
+    let has_followed = eventually(patience, || !file.exists());
+    if has_followed && rev(&server.repository, &format!("main:{name}")).is_none() {
+        return Ok(());
+    }
+    let list = cell.run(node, &["mirror", "list"]);
+    violate("a forced push on the server is not respected", list.text())
 }
 
 /// Checks that a new commit of a settled cell reaches the server.

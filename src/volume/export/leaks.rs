@@ -95,7 +95,7 @@ impl LeakedFiles {
             for name in children.get(dir.path.as_slice()).into_iter().flatten() {
                 stack.push(NewestDirectory {
                     path: join(&dir.path, name),
-                    content: dir.content.and(listing::subtree(&content, name)),
+                    content: dir.content.and_then(|_| listing::subtree(&content, name)),
                     exported: listing::subtree(&exported, name),
                     rules: dir.rules.enter(name),
                 });
