@@ -14,6 +14,7 @@ use crate::base::id::Oid;
 use crate::model::record::commit_graph::CommitGraph;
 use crate::model::record::{RecordResult, git_commit};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::volume::local::save_names::is_temporary_name;
 
 /// The number of random characters at the end of the names of rsync's temporary files.
 const RANDOM_SUFFIX_LEN: usize = 6;
@@ -275,12 +276,15 @@ fn select_ignored<'a>(
     }
     // Many programs write a file under a temporary name, which no pattern matches.
     let hidden = content.iter().filter(|(name, _)| is_hidden(name));
-    let hidden = hidden.map(|(_, entry)| entry.id);
+    let hidden = hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id));
     let blobs: HashSet<Oid> = hidden.chain(selected.iter().map(|it| it.blob)).collect();
     for file in others {
         let is_copy =
             blobs.contains(&file.blob) && !objects.get(&file.blob, ObjectKind::Blob)?.is_empty();
-        if is_copy || final_names(&file.name).into_iter().flatten().any(is_hidden) {
+        // The name of sed's file does not tell the original, whose content may have changed again.
+        let may_be_save = !blobs.is_empty() && is_temporary_name(&file.name);
+        let mut originals = final_names(&file.name).into_iter().flatten();
+        if is_copy || may_be_save || originals.any(is_hidden) {
             selected.push(file);
         }
     }
@@ -375,7 +379,12 @@ mod tests {
     #[test]
     fn temporary_names_of_an_ignored_file_are_left_out() {
         let rules = ".gitignore=.env";
-        for name in [".env.aB3xYz=part", "..env.aB3xYz=part", "tmp=s"] {
+        for name in [
+            ".env.aB3xYz=part",
+            "..env.aB3xYz=part",
+            "copy=s",
+            "sedAb3xYz=older",
+        ] {
             let history = [rules, &format!("{rules} {name}"), rules];
             assert_cleaned(&history, ".env=s", &[rules]);
         }
@@ -401,5 +410,7 @@ mod tests {
         assert_cleaned(&tracked, "", &tracked);
         let deleted = [rules, ".gitignore=*.log a=1 empty=", rules];
         assert_cleaned(&deleted, "x.log=", &deleted);
+        let saved = [rules, ".gitignore=*.log sedAb3xYz=1", rules];
+        assert_cleaned(&saved, "", &saved);
     }
 }
