@@ -72,6 +72,14 @@ impl FinishedWrites {
     }
 }
 
+/// What a client does about closed files with a temporary name, which a rename may still make local.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RunningSaves {
+    /// Waits until each file is renamed or committed.
+    Await,
+    Skip,
+}
+
 /// The files whose commit a client waits for.
 #[derive(Debug, Clone)]
 struct AwaitedFiles {
@@ -125,19 +133,19 @@ impl Volume {
             table.end_waits_for_client(path);
         }
         drop(table);
-        self.settle_scope(&PathScope::new(paths.iter().copied()))
+        self.settle_scope(&PathScope::new(paths.iter().copied()), RunningSaves::Await)
     }
 
     /// Like [`Self::settle`] for the whole volume, but new files wait their full time for a rename to
     /// a local name: a mirror fetches at any moment, and must not publish a save of a local file.
     pub(super) fn settle_for_git(&self) -> VolumeResult<()> {
-        self.settle_scope(&PathScope::new([VolumePath::ROOT]))
+        self.settle_scope(&PathScope::new([VolumePath::ROOT]), RunningSaves::Skip)
     }
 
-    fn settle_scope(&self, scope: &PathScope<'_>) -> VolumeResult<()> {
+    fn settle_scope(&self, scope: &PathScope<'_>, saves: RunningSaves) -> VolumeResult<()> {
         let are_closes_known = self.learn_of_closes(scope)?;
         let mut table = self.lock();
-        let mut awaited = self.list_awaited(&mut table, scope, are_closes_known);
+        let mut awaited = self.list_awaited(&mut table, scope, saves, are_closes_known);
         if awaited.inodes.is_empty() && !table.has_changes_in(scope) {
             let has_other_writes = !is_settled(&table);
             drop(table);
@@ -200,6 +208,7 @@ impl Volume {
         &self,
         table: &mut InodeTable,
         scope: &PathScope<'_>,
+        saves: RunningSaves,
         are_closes_known: bool,
     ) -> AwaitedFiles {
         let mut inodes = table.written_files_in(scope);
@@ -207,11 +216,12 @@ impl Volume {
         inodes.retain(|ino| {
             table.inodes.get(ino).is_some_and(|inode| {
                 let was_closed = table.finished.since.contains_key(ino) || !are_closes_known;
-                let is_running_save = table.waiting.holds(*ino, now)
+                let is_skipped = saves == RunningSaves::Skip
+                    && table.waiting.holds(*ino, now)
                     && is_temporary_name(inode.shown.name.as_bytes());
                 inode.dirty.is_some()
                     && (was_closed || is_finished(inode))
-                    && !is_running_save
+                    && !is_skipped
                     && inode.data.len() <= self.file_bytes_max()
             })
         });

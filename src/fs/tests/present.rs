@@ -193,3 +193,29 @@ fn a_late_close_counts_for_writes_through_passthrough() {
         assert_eq!(mount.size("b"), Some(LEN as u64 + 4));
     });
 }
+
+#[test]
+fn a_directory_with_a_waiting_temporary_file_is_not_empty() {
+    with_mount(|v, mount| {
+        put(&mount.fs, ".cellfsignore", "*.bak\n");
+        mount.fs.mkdir(ROOT_INO, b"e", 0o755, ME).unwrap();
+        v.flush_all().unwrap();
+        put(&mount.fs, "e/x.bak.new", "22");
+        let ino = walk(&mount.fs, "e/x.bak.new");
+        assert!(v.lock().waiting.contains(ino));
+        let deletion = PathChange {
+            path: path("e"),
+            edit: PathEdit::Delete {
+                is_recursive: false,
+            },
+            conditions: RequestConditions::default(),
+        };
+        let request = EditRequest {
+            changes: vec![(deletion, NewContent::Bytes(Vec::new()))],
+            author: "token".into(),
+            is_confined: false,
+        };
+        let refusal = by_path::edit(v, request).unwrap_err();
+        assert_eq!(refusal.to_string(), "/e is not empty");
+    });
+}

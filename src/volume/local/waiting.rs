@@ -158,7 +158,7 @@ impl InodeTable {
     }
 
     /// Ends the waits of the files that a client of `path` expects to find. A client of a directory
-    /// does not miss its temporary files.
+    /// sits out the waits of its temporary files.
     pub(crate) fn end_waits_for_client(&mut self, path: &VolumePath) {
         let top = path.names();
         self.end_waits(|names, _| match names.strip_prefix(top.as_slice()) {
