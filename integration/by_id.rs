@@ -466,3 +466,20 @@ fn killed_import_resumes_without_duplicates() {
     let out = crate::harness::cellfs(&setup.state, &args);
     assert_eq!(stderr_and_code(&out).1, 4);
 }
+
+#[needs::fuse]
+#[test]
+fn a_large_file_is_found_by_its_hash_right_after_its_close() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    for name in ["get", "stat"] {
+        let bytes = fresh_noise(5 << 20);
+        let hash = <sha2::Sha256 as sha2::Digest>::digest(&bytes);
+        let id: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        fs::write(node.at(name), &bytes).expect("written");
+        match name {
+            "get" => assert_get(&lab, &node, &id, &bytes),
+            _ => assert_eq!(stat(&node, &id)["length"], bytes.len()),
+        }
+    }
+}

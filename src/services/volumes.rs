@@ -85,6 +85,9 @@ pub(crate) trait VolumeWiring: Send + Sync {
 
     /// Tells the services of a volume that has entered the table. Blocking.
     fn announce(&self, name: &VolumeName);
+
+    /// Enters the new large files of the view into the volume's index. Blocking.
+    fn scan_large_files(&self, volume: &Arc<Volume>) -> VolumeResult<()>;
 }
 
 /// The folders on which volumes are mounted.

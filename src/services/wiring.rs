@@ -426,6 +426,10 @@ impl Services {
 }
 
 impl VolumeWiring for Services {
+    fn scan_large_files(&self, volume: &Arc<Volume>) -> VolumeResult<()> {
+        self.keep.scan_now(volume)
+    }
+
     fn open(&self, dir: &Path, name: &VolumeName) -> VolumeResult<Arc<Volume>> {
         let identity = AuthorIdentity {
             node: self.members.id(),

@@ -67,6 +67,10 @@ impl FilesStore {
     ) -> FilesResult<PathContents> {
         let not_found = || FilesError::NoObject(id, volume.name().clone());
         let listed = self.catalog_entry(&volume, id);
+        if listed.is_none() {
+            let settled = self.objects.settle_unless_known(&volume, id).await;
+            settled.map_err(FilesError::failed)?;
+        }
         if listed.is_some_and(|entry| entry.fate == ObjectFate::Deleted)
             || listed.is_none()
                 && grant.rights == AccessRights::Read

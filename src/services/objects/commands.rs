@@ -234,6 +234,7 @@ impl ObjectService {
         what: ObjectQuery,
     ) -> CommandResult<(u64, Box<dyn ByteStream>)> {
         let volume = self.volumes.require(what.volume)?;
+        self.settle_unless_known(&volume, what.id).await?;
         match what.id {
             Cid::File(sha256) => {
                 let source = self.open_by_sha256(&volume, Sha256(sha256)).await?;
@@ -253,6 +254,7 @@ impl ObjectService {
     pub(crate) async fn object(self: &Arc<Self>, what: ObjectQuery) -> CommandResult<ObjectStat> {
         let volume = self.volumes.require(what.volume)?;
         let id = what.id;
+        self.settle_unless_known(&volume, id).await?;
         let sha256 = match id {
             Cid::File(sha256) => Sha256(sha256),
             Cid::Git(git) => {

@@ -28,6 +28,7 @@ use crate::base::cid::Cid;
 use crate::base::content::ContentReader;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
+use crate::base::path::VolumePath;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::model::FileKind;
@@ -113,6 +114,32 @@ impl ObjectService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, spread::serve);
         table.serve_streams(self, serve);
+    }
+
+    /// Makes the files that programs have closed findable by id, unless `id` is known already.
+    pub(crate) async fn settle_unless_known(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        id: Cid,
+    ) -> CommandResult<()> {
+        self.blocking_with(volume, move |this, volume| {
+            let is_known = match id {
+                Cid::File(sha256) => {
+                    let index = this.volumes.large_file_index(volume)?;
+                    index.head(&Sha256(sha256)).is_some()
+                }
+                Cid::Git(id) => volume.repo().has(&id).map_err(CommandError::failed)?,
+            };
+            if is_known {
+                return Ok(());
+            }
+            drop(volume.settled_view(VolumePath::ROOT));
+            if let (Cid::File(_), Some(wiring)) = (id, this.volumes.wiring.upgrade()) {
+                wiring.scan_large_files(volume)?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Opens a file by SHA-256, fetching from members if necessary.
