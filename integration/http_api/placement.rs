@@ -167,3 +167,45 @@ fn a_node_without_the_volume_passes_on_any_size_or_names_the_hosts() {
     let get = || client.get(&format!("/v1/files/media/9?{LEADER}"));
     wait_until(SOON, || get().status == 503, || get().text());
 }
+
+#[needs::fuse]
+#[test]
+fn git_learns_the_hosts_from_a_node_without_the_volume() {
+    let lab = TestCluster::new();
+    let host = lab.node("host").start();
+    let other = lab.node("other").join(&host.invite(1)).start();
+    let client = CurlClient::writer(&other);
+    for (flags, push_status) in [(&["open"][..], 200), (&["closed", "--private"], 404)] {
+        host.cli(&[&["volume", "create", "--nodes", "host"], flags].concat());
+        let refs = format!("/{}.git/info/refs?service=git-", flags[0]);
+        let fetch = client.get(&format!("{refs}upload-pack"));
+        assert_eq!(fetch.status, 404);
+        assert!(fetch.text().contains("not on this node, but on host"));
+        let push = client.get(&format!("{refs}receive-pack"));
+        assert_eq!(push.status, push_status);
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn the_leader_sees_what_was_closed_on_a_node_that_only_mounts_the_volume() {
+    let lab = TestCluster::new();
+    let host = lab.node("host").start();
+    let guest = lab.node("guest").join(&host.invite(1)).start();
+    host.cli(&["volume", "create", "media", "--nodes", "host"]);
+    let dir = lab.dir("media");
+    guest.cli(&["mount", dir.to_str().expect("UTF-8"), "--volume", "media"]);
+    std::fs::write(dir.join("first"), "1").expect("written");
+    let get = |node: &RunningNode, name: &str| {
+        let target = format!("/v1/files/media/{name}?consistency=leader&timeout=60s");
+        CurlClient::writer(node).get(&target)
+    };
+    let has_arrived = || get(&host, "first").status == 200;
+    wait_until(SOON, has_arrived, || "the host lacks the file".to_owned());
+    for name in ["a", "b", "c"] {
+        let content = fresh_noise(5 << 20);
+        std::fs::write(dir.join(name), &content).expect("written");
+        assert!(get(&guest, name).expect(200).body == content);
+    }
+    guest.cli(&["umount", dir.to_str().expect("UTF-8")]);
+}

@@ -51,6 +51,16 @@ pub enum GitRefusal {
     /// There is no such volume.
     #[error("there is no volume {0}")]
     NotFound(VolumeName),
+    /// Only other nodes store the volume.
+    #[error("volume {volume} is not on this node, but on {}", hosts.join(", "))]
+    Elsewhere {
+        /// The volume.
+        volume: VolumeName,
+        /// The names of the nodes that store it.
+        hosts: Vec<String>,
+        /// Whether a push is refused too, instead of giving this node a copy.
+        is_private: bool,
+    },
     /// A temporary failure. The client should retry.
     #[error("{0}")]
     Busy(String),

@@ -33,6 +33,7 @@ use crate::services::blocking::Blocking;
 use crate::services::levels::counting::ReplicaState;
 use crate::services::levels::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
 use crate::services::members::MemberService;
+use crate::services::replication;
 use crate::services::roles::RoleService;
 use crate::services::volumes::VolumeService;
 use crate::volume::Volume;
@@ -255,6 +256,17 @@ impl LeaderService {
         hosts
     }
 
+    /// Returns the reachable hosts, and the other members that have a copy, which their folders change.
+    async fn reachable_holders(&self, volume: &VolumeName) -> Vec<NodeId> {
+        let mut holders = BTreeSet::from_iter(self.reachable_hosts(volume).await);
+        if let Some(peers) = self.members.peers() {
+            let heads_key = format!("{}{volume}", replication::GOSSIP_KEY);
+            let announcers = peers.values_of_connected_writers(&heads_key);
+            holders.extend(announcers.into_iter().map(|(node, _)| node));
+        }
+        holders.into_iter().collect()
+    }
+
     /// Returns `None` if the hosts must be asked again.
     async fn ask_hosts(
         &self,
@@ -270,7 +282,7 @@ impl LeaderService {
             |host| async move { (host, self.while_heard(host, self.ask(host, request)).await) };
         let mut states = Vec::new();
         for (host, answer) in
-            join_all(self.reachable_hosts(volume).await.into_iter().map(ask)).await
+            join_all(self.reachable_holders(volume).await.into_iter().map(ask)).await
         {
             match answer {
                 Some(Ok(state)) => states.push((host, state?)),

@@ -89,7 +89,17 @@ impl GitHost for GitBackend {
         if let Some(why) = self.volumes.open_failures().get(name) {
             return Err(failed(why));
         }
-        let name = name.clone();
+        let (name, roles) = (name.clone(), &self.volumes.roles);
+        if let Some(choice) = roles.volume_hosts(&name)
+            && !self.volumes.stores(&name)
+            && (choice.private || !create)
+        {
+            return Err(GitRefusal::Elsewhere {
+                hosts: roles.host_names(&name).unwrap_or_default(),
+                volume: name,
+                is_private: choice.private,
+            });
+        }
         if !create {
             return Err(GitRefusal::NotFound(name));
         }

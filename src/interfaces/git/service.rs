@@ -163,7 +163,12 @@ impl<'a> GitCall<'a> {
         let v2 = is_v2(self.protocol);
         let is_push = self.route.service == GitService::ReceivePack;
         let repo = match host.repo(volume, false).await {
-            Err(GitRefusal::NotFound(_)) if is_push => self.gateway.empty.clone(),
+            Err(
+                GitRefusal::NotFound(_)
+                | GitRefusal::Elsewhere {
+                    is_private: false, ..
+                },
+            ) if is_push => self.gateway.empty.clone(),
             found => found?,
         };
         let mut shown = None;
@@ -402,7 +407,7 @@ fn git_failed(e: io::Error) -> GitErrorResponse {
 impl From<GitRefusal> for GitErrorResponse {
     fn from(refusal: GitRefusal) -> Self {
         let status = match refusal {
-            GitRefusal::NotFound(_) => StatusCode::NOT_FOUND,
+            GitRefusal::NotFound(_) | GitRefusal::Elsewhere { .. } => StatusCode::NOT_FOUND,
             GitRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
             GitRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
