@@ -111,7 +111,7 @@ use writer::CommitWriter;
 
 pub use crate::base::ref_update::RequestedRefUpdate;
 pub use apply_changes::{ChangeMaker, ChangeRequest};
-pub use export::{CloneFilter, ServedCommits};
+pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use ignore::LocalEntry;
 pub use level_wait::LevelWaiter;
 pub use push::RefVerdict;

@@ -202,3 +202,39 @@ fn only_a_host_of_the_volume_works_and_all_nodes_obey_retry_after() {
     wait_for_mirror(&nodes[2], "failing", "waits 600 s");
     assert!(!nodes[2].repo("few").exists());
 }
+
+#[needs::fuse]
+#[test]
+fn a_merge_has_the_drivers_of_cellfs_and_overlooks_generated_lines() {
+    let it = MirrorLab::start();
+    commit_file(&it.work, ".gitattributes", "*.json merge=json\n");
+    it.force(&commit_file(&it.work, "c.json", r#"{"a":1,"b":1}"#));
+    it.round(&["--pull"], "ok", "");
+    fs::write(it.node.at("large"), testkit::noise(1, 5 << 20)).expect("written");
+    let insider = it.clone_cell("insider");
+    commit_file(&insider, "c.json", r#"{"a":1,"b":2}"#);
+    git(&insider, &["push", "-q"]);
+    let rules = "*.json merge=json\n*.md text\n";
+    commit_file(&it.work, ".gitattributes", rules);
+    it.force(&commit_file(&it.work, "c.json", r#"{"a":2,"b":1}"#));
+    it.node.wait_for(".gitattributes", rules);
+    it.node.wait_for("c.json", r#"{"a": 2, "b": 2}"#);
+}
+
+#[needs::fuse]
+#[test]
+fn a_tag_does_not_bring_a_removed_secret_back() {
+    let it = MirrorLab::start();
+    let clean = commit_file(&it.work, "code", "1");
+    it.force(&commit_file(&it.work, "secret", "1"));
+    git(&it.work, &["tag", "-am", "one", "v1"]);
+    git(&it.work, &["push", "-q", &it.url, "v1"]);
+    it.round(&BOTH, "ok", "");
+    let rollback = format!("{clean}:refs/heads/main");
+    git(
+        &it.work,
+        &["push", "-qf", "--atomic", &it.url, &rollback, ":v1"],
+    );
+    it.round(&BOTH, "incomplete", "a forced push has dropped");
+    assert!(rev(&it.server, "v1").is_none() && !it.node.at("secret").exists());
+}

@@ -8,6 +8,7 @@ pub mod address;
 pub mod commands;
 pub(crate) mod consent;
 pub mod cut;
+pub(crate) mod drivers;
 mod forced;
 mod http_trace;
 mod lfs;

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
 pub use self::filter::CloneFilter;
+pub use self::generated::merge_attribute_files;
 pub(super) use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;

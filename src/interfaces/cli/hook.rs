@@ -1,15 +1,22 @@
-//! `cellfs hook`: the hooks that git runs for a push, and the node's helper for inotify events.
+//! `cellfs hook`: the programs that git runs for a push or a merge, and the node's helper for inotify events.
+
+use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
 use crate::base::event_helper;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::git::hook;
+use crate::services::mirrors::drivers;
 
 #[derive(Debug, Args)]
 pub(super) struct HookArgs {
     /// The hook to run
     name: HookName,
+    /// The merge driver
+    driver: Option<String>,
+    /// Our version, the base and their version
+    files: Vec<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -18,6 +25,8 @@ enum HookName {
     PreReceive,
     /// Replaces git's ref update
     ProcReceive,
+    /// Merges one file for a mirror
+    Merge,
     /// Started by a node, not by git: raises inotify events for remote changes
     RaiseEvents,
 }
@@ -26,6 +35,21 @@ pub(super) fn run(args: &HookArgs) -> CommandResult<()> {
     match args.name {
         HookName::PreReceive => hook::pre_receive(),
         HookName::ProcReceive => hook::proc_receive(),
+        HookName::Merge => merge(args),
         HookName::RaiseEvents => event_helper::serve().map_err(CommandError::failed),
+    }
+}
+
+fn merge(args: &HookArgs) -> CommandResult<()> {
+    let (Some(driver), Ok(files)) = (&args.driver, args.files.as_slice().try_into()) else {
+        return Err(CommandError::usage(
+            "a merge needs a driver and three files",
+        ));
+    };
+    match drivers::merge_files(driver, files)? {
+        true => Ok(()),
+        false => Err(CommandError::failed(format!(
+            "the driver {driver} finds a conflict"
+        ))),
     }
 }

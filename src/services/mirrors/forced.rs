@@ -9,10 +9,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::remote::{MirrorError, MirrorRemote};
+use super::tags::TagValues;
 use super::tracking::ServerTracker;
 use super::{ConfiguredMirror, MirrorService};
 use crate::base::id::Oid;
 use crate::services::blocking::Blocking;
+use crate::storage::git::closure::peeled_commit;
 use crate::volume::{UpstreamRelation, UpstreamRewrite, Volume, VolumeResult};
 
 /// A person's answer to a forced push that stopped a mirror.
@@ -80,6 +82,31 @@ impl<'a> ForcedPushGuard<'a> {
     pub(super) fn is_revived(&self, tip: Oid) -> bool {
         let record = self.tracker.record();
         record.has_followed && record.seen != Some(tip)
+    }
+
+    /// Returns the tags that would bring dropped commits back to the server.
+    pub(super) async fn find_dropped_tags(
+        &self,
+        volume: &Arc<Volume>,
+        tags: TagValues,
+    ) -> Result<TagValues, MirrorError> {
+        if tags.is_empty() || !self.tracker.record().has_followed {
+            return Ok(TagValues::new());
+        }
+        let find = move |volume: &Volume| -> VolumeResult<TagValues> {
+            let mut dropped = TagValues::new();
+            for (name, id) in tags {
+                if let Some(commit) = peeled_commit(&**volume.repo(), id)?
+                    && matches!(volume.relation_to(commit)?, UpstreamRelation::Replaced(_))
+                {
+                    dropped.insert(name, id);
+                }
+            }
+            Ok(dropped)
+        };
+        Ok((self.service)
+            .blocking_with(volume, move |_, it| Ok(find(it)?))
+            .await?)
     }
 
     /// Compares the server's branch with its last value. Returns the forced push, if one has

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::address::MirrorAddress;
+use super::drivers;
 use super::http_trace::TracedResponse;
 use crate::base::id::Oid;
 use crate::base::process_group::OwnedProcessGroup;
@@ -231,8 +232,10 @@ impl MirrorRemote<'_> {
         let paths = self.run_raw(list, b"", TRANSFER_TIMEOUT).await?;
         let write = git(&["checkout-index", "-z", "--stdin"]);
         self.run_raw(write, &paths, TRANSFER_TIMEOUT).await?;
-        let mut merge = git(&["merge-tree", "--write-tree"]);
+        let mut merge = git(&[]);
+        drivers::configure(&mut merge, objects)?;
         merge
+            .args(["merge-tree", "--write-tree"])
             .args((!needs_base).then_some("--allow-unrelated-histories"))
             .args([&ours, &theirs]);
         let tree = self.run(merge, "", TRANSFER_TIMEOUT).await?;

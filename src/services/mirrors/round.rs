@@ -195,6 +195,16 @@ impl<'a> MirrorRound<'a> {
             tags: (self.refused_tags).select(&local.tags, &listed.tags(), Instant::now()),
             ..local.clone()
         };
+        for tag in self
+            .guard
+            .find_dropped_tags(volume, offered.tags.clone())
+            .await?
+        {
+            let why = "it has commits that a forced push has dropped; delete the tag in the cell";
+            offered.tags.remove(&tag.0);
+            self.refused_tags
+                .insert(tag, why.to_owned(), Instant::now());
+        }
         let new_commit = (local.commit).filter(|ours| listed.refs.get(branch) != Some(ours));
         let has_news = new_commit.is_some() || !offered.tags.is_empty();
         let mut suspects = TagValues::new();

@@ -35,6 +35,11 @@ impl RefusedTags {
         selected
     }
 
+    /// Keeps a tag out of the rounds for a while.
+    pub(super) fn insert(&mut self, tag: (String, Oid), why: String, now: Instant) {
+        self.0.insert(tag, (now, why));
+    }
+
     /// Says for each tag of `from` why `to` cannot have it. `side` names the owner of `to`.
     pub(super) fn explain(&self, from: &TagValues, to: &TagValues, side: &str) -> Vec<String> {
         let taken: BTreeSet<String> = to.keys().cloned().collect();

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::model::merge_drivers::MergeDriver;
+
 const COMMENT: &[u8] =
     b"# cellfs adds the cellfs-generated lines to clones and removes them from pushes.";
 
@@ -69,6 +71,25 @@ pub(super) fn split(file: &[u8]) -> (Vec<u8>, GeneratedLines) {
         }
     }
     (text, lines)
+}
+
+/// Merges versions of an exported `.gitattributes`, in which only the user's text can conflict.
+#[must_use]
+pub fn merge_attribute_files(ours: &[u8], base: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
+    let [ours, base, theirs] = [ours, base, theirs].map(|file| {
+        // Generated lines have given an unfinished last line its line end.
+        let (mut text, lines) = split(file);
+        text.extend(text.last().filter(|it| **it != b'\n').map(|_| b'\n'));
+        (text, lines)
+    });
+    let text = MergeDriver::Text.merge(&ours.0, &base.0, &theirs.0)?;
+    let mut lines = GeneratedLines::new();
+    for pattern in ours.1.keys().chain(theirs.1.keys()) {
+        let [ours, base, theirs] = [&ours, &base, &theirs].map(|it| it.1.get(pattern));
+        let merged = if ours == base { theirs } else { ours };
+        lines.extend(merged.map(|kind| (pattern.clone(), *kind)));
+    }
+    Some(append(text, &lines))
 }
 
 /// Appends generated lines to the user's text. Later lines take precedence in git.

@@ -85,7 +85,10 @@ impl ContentGaps {
         let file = format!("sha256:{}", pointer.sha256);
         let cause = match gap {
             ContentGap::Unreachable => {
-                format!("no connected node delivers {file}; start the node that has it")
+                format!(
+                    "no connected node delivers {file}; start the node that has it, unless it is \
+                     an old version that expired under an earlier retention policy"
+                )
             }
             ContentGap::NoService(why) => format!(
                 "the server offers no git-lfs ({why}); use a URL with git-lfs, or enable it and \

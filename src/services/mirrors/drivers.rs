@@ -1,0 +1,43 @@
+//! Gives git the merge drivers of cellfs, for the merges of a mirror.
+//!
+//! git runs `cellfs hook merge DRIVER OURS BASE THEIRS` for each file that both sides have changed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::model::merge_drivers::MergeDriver;
+use crate::services::volumes::git_setup;
+use crate::volume::merge_attribute_files;
+
+/// The driver for `.gitattributes`, to which the export adds lines.
+const ATTRIBUTES_DRIVER: &str = "cellfs-attributes";
+/// The drivers that git lacks. `lww` is missing, because pushed commits have no reliable order.
+const DRIVERS: [&str; 4] = ["json", "toml", "yaml", ATTRIBUTES_DRIVER];
+
+/// Adds the settings to a git command that has no arguments yet. Creates a file in `scratch`.
+pub(super) fn configure(git: &mut Command, scratch: &Path) -> io::Result<()> {
+    let file = scratch.join("attributes");
+    std::fs::write(&file, format!(".gitattributes merge={ATTRIBUTES_DRIVER}\n"))?;
+    let mut setting = std::ffi::OsString::from("core.attributesFile=");
+    setting.push(file);
+    git.arg("-c").arg(setting);
+    for name in DRIVERS {
+        let hook = format!("\"${}\" hook merge {name} %A %O %B", git_setup::ENV_PROGRAM);
+        git.args(["-c", &format!("merge.{name}.driver={hook}")]);
+    }
+    let program = git_setup::running_program(&std::env::current_exe()?);
+    git.env(git_setup::ENV_PROGRAM, program);
+    Ok(())
+}
+
+/// Replaces the file `ours` by the merge of the three files. Returns false on a conflict.
+pub(crate) fn merge_files(driver: &str, [ours, base, theirs]: &[PathBuf; 3]) -> io::Result<bool> {
+    let read = std::fs::read;
+    let (a, base, b) = (read(ours)?, read(base)?, read(theirs)?);
+    let merged = match driver {
+        ATTRIBUTES_DRIVER => merge_attribute_files(&a, &base, &b),
+        name => MergeDriver::from_name(name).merge(&a, &base, &b),
+    };
+    merged.map_or(Ok(false), |it| std::fs::write(ours, it).map(|()| true))
+}
