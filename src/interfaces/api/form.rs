@@ -116,7 +116,9 @@ impl FormDecoder {
         }
         let field = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
         let disposition = field("content-disposition:").ok_or(FormError::Malformed)?;
-        let has_parameter = |name| find_parameter(disposition, name).is_some();
+        // A browser sends an empty name for an input in which no file was chosen.
+        let has_parameter =
+            |name| find_parameter(disposition, name).is_some_and(|it| !it.is_empty());
         if !has_parameter("filename") && !has_parameter("filename*") {
             return Ok(Some(FormPosition::Skipping));
         }
@@ -171,7 +173,9 @@ mod tests {
     #[test]
     fn form_must_be_complete_and_have_one_plain_file() {
         let encoded = "Content-Transfer-Encoding: base64\r\n";
+        let unchosen = FILE.replace("\"a\"", "\"\"");
         for (form, error) in [
+            (format!("{unchosen}\r\n\r\n--B--"), FormError::NoFile),
             (format!("{FILE}\r\nx\r\n--B"), FormError::Malformed),
             (format!("{FIELD}--B--"), FormError::NoFile),
             (
