@@ -41,15 +41,20 @@ impl Volume {
         })?
     }
 
-    /// Returns the size above which a file at `path` is stored in chunks.
+    /// Returns for each path the size above which a file there is stored in chunks. Reads each
+    /// directory once, however many of the paths it has.
     ///
     /// # Errors
     /// Fails if a `.gitattributes` file cannot be read.
-    pub fn large_threshold(&self, path: &VolumePath) -> VolumeResult<u64> {
+    pub fn large_thresholds(&self, paths: &[&VolumePath]) -> VolumeResult<Vec<u64>> {
         let view = self.view();
         let mut resolver = ThresholdResolver::new(self.source(&view), &view, &[]);
-        let threshold = resolver.threshold_at(&path.names())?;
-        Ok(threshold.unwrap_or(self.large.threshold))
+        let mut thresholds = Vec::new();
+        for path in paths {
+            let threshold = resolver.threshold_at(&path.names())?;
+            thresholds.push(threshold.unwrap_or(self.large.threshold));
+        }
+        Ok(thresholds)
     }
 
     /// Like [`Volume::apply_changes`], with a token's name as the author. Returns the resulting view,

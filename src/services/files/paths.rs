@@ -100,7 +100,9 @@ impl FilesStore {
             found => found?,
         };
         let (mut changes, mut results) = (Vec::new(), Vec::new());
-        for (change, body) in batch {
+        let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
+        let thresholds = volume.large_thresholds(&paths)?;
+        for ((change, body), threshold) in batch.into_iter().zip(thresholds) {
             let (is_write, to) = (
                 matches!(change.edit, PathEdit::Write(_)),
                 change.destination(),
@@ -109,7 +111,7 @@ impl FilesStore {
             let counts_content = is_write || level.waits() && to.is_some();
             results.push((to.unwrap_or(&change.path).clone(), counts_content));
             let content = match is_write {
-                true => self.store_body(&volume, &change.path, body)?,
+                true => self.store_body(&volume, threshold, body)?,
                 false => NewContent::Bytes(Vec::new()),
             };
             changes.push((change, content));
@@ -156,14 +158,14 @@ impl FilesStore {
         })
     }
 
-    /// Stores a body in chunks if the path's threshold calls for that.
+    /// Stores a body in chunks if it is longer than `threshold`.
     fn store_body(
         &self,
         volume: &Arc<Volume>,
-        path: &VolumePath,
+        threshold: u64,
         body: ReceivedBody,
     ) -> FilesResult<NewContent> {
-        if body.size() > volume.large_threshold(path)? {
+        if body.size() > threshold {
             let index = self.volumes.large_file_index(volume)?;
             let head = index.add_expecting(self.spool(volume, body)?, None)?;
             return Ok(NewContent::Large(head_id(&head)));
