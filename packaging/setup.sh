@@ -1,35 +1,19 @@
 #!/usr/bin/env bash
-# Prepares a Debian machine to run or to test cellfs.
+# Prepares a machine to run or to test cellfs.
 #
 #   packaging/setup.sh              installs packages and Rust, builds and installs cellfs
 #   packaging/setup.sh --for-tests  installs packages, Rust, and the tools that the tests run
 #
 # Needs root or sudo. The program goes to /usr/local/bin for root, and to ~/.local/bin for other
-# users. PREFIX=/opt/cellfs selects /opt/cellfs/bin.
+# users. PREFIX=/opt/cellfs selects /opt/cellfs/bin. Without apt, the script names the missing
+# packages instead of installing them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
 
-say() { printf '\n== %s\n' "$*"; }
-as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
-
-to_run=(git fuse3)
-to_build=(ca-certificates curl gcc libc6-dev)
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
     acl make binutils tar stress-ng git-lfs python3-venv shellcheck)
-
-packages() {
-    local missing=() name
-    for name in "$@"; do
-        dpkg-query -W -f '${Status}' "$name" 2>/dev/null | grep -q 'ok installed' || missing+=("$name")
-    done
-    if [ ${#missing[@]} = 0 ]; then
-        say "packages: all here: $*"
-        return
-    fi
-    say "packages: installing ${missing[*]}"
-    as_root apt-get update -q
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "${missing[@]}"
-}
 
 # Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
 promtool_alone() (
@@ -70,21 +54,14 @@ nginx_alone() (
     as_root install -m 755 usr/sbin/nginx /usr/local/bin/nginx
 )
 
-rust() {
-    export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
-    if ! command -v cargo >/dev/null; then
-        say "Rust: installing rustup for $(id -un)"
-        curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none
-    fi
-    # rust-toolchain.toml names the version.
-    if command -v rustup >/dev/null; then
-        rustup show active-toolchain >/dev/null 2>&1 || rustup toolchain install
-    fi
-    say "Rust: $(cargo --version)"
-}
-
 if [ "${1-}" = --for-tests ]; then
-    packages "${to_run[@]}" "${to_build[@]}" "${to_test[@]}"
+    build_tools
+    if has_apt; then
+        packages "${to_test[@]}"
+    else
+        say "packages: the tests need what Debian calls ${to_test[*]}"
+        programs promtool:prometheus nginx:nginx
+    fi
     command -v promtool >/dev/null || promtool_alone
     command -v nginx >/dev/null || nginx_alone
     rust
@@ -107,14 +84,12 @@ if [ "${1-}" = --for-tests ]; then
     exit
 fi
 
-packages "${to_run[@]}" "${to_build[@]}"
+build_tools
 rust
 say "building cellfs"
 cargo build --release --locked
 if [ "$(id -u)" = 0 ]; then to=${PREFIX:-/usr/local}/bin; else to=${PREFIX:-$HOME/.local}/bin; fi
-# Cargo's configuration can move the target directory.
-target=$(cargo metadata --locked --no-deps --format-version 1 | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p')
-install -D -m 755 "$target/release/cellfs" "$to/cellfs"
+install -D -m 755 "$(target_directory)/release/cellfs" "$to/cellfs"
 if [ "$(id -u)" = 0 ] && [ -z "${PREFIX-}" ]; then
     # mount(8) looks for helpers with these names.
     ln -sfn "$to/cellfs" /sbin/mount.cellfs
