@@ -12,6 +12,8 @@
 set -euo pipefail
 umask 022
 
+usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
+
 program='' out='' revision=1 formats=()
 while [ $# != 0 ]; do
     case $1 in
@@ -19,7 +21,8 @@ while [ $# != 0 ]; do
     --out) out=$(realpath -m "${2:?--out needs a directory}") && shift ;;
     --revision) revision=${2:?--revision needs a number} && shift ;;
     deb | rpm | wheel | tar) formats+=("$1") ;;
-    *) sed -n '2,/^set /s/^# \?//p' "$0" >&2 && exit 2 ;;
+    -h | --help) usage && exit ;;
+    *) usage >&2 && exit 2 ;;
     esac
     shift
 done
