@@ -1,0 +1,86 @@
+#!/usr/bin/env bash
+# Tests the packages and the container. Needs Debian and root, and installs the tools that are missing.
+#
+#   packaging/test-packages.sh [--program FILE] [walkthrough|containers|debian|files]...
+#
+# Without a part, all four run. Without --program, the script makes a debug build. Each part runs
+# in namespaces of its own, with its own Docker daemon or systemd, and without a route out.
+set -euo pipefail
+umask 022
+
+usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
+
+program='' parts=()
+while [ $# != 0 ]; do
+    case $1 in
+    --program) program=$(realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
+    walkthrough | containers | debian | files) parts+=("$1") ;;
+    -h | --help) usage && exit ;;
+    *) usage >&2 && exit 2 ;;
+    esac
+    shift
+done
+[ ${#parts[@]} != 0 ] || parts=(walkthrough containers debian files)
+
+cd "$(dirname "$0")/.."
+# shellcheck source=packaging/common.sh
+. packaging/common.sh
+# shellcheck source=packaging/tests/prepare.sh
+. packaging/tests/prepare.sh
+[ "$(id -u)" = 0 ] || die 'The tests start containers and mount file systems. Run this command as root.'
+
+# /tmp may be small or nosuid, and the Debian roots need fusermount3.
+scratch=$(mktemp -d /var/tmp/cellfs-packages.XXXXXX)
+cgroup=''
+
+# Kills what is left of a part. Its mounts and networks go with its namespaces.
+remove_cgroup() {
+    [ -n "$cgroup" ] || return 0
+    echo 1 >"$cgroup/cgroup.kill"
+    for _ in {1..300}; do
+        grep -q 'populated 1' "$cgroup/cgroup.events" || break
+        sleep 0.1
+    done
+    find "$cgroup" -depth -type d -delete
+    cgroup=''
+}
+trap 'remove_cgroup || true; rm -rf --one-file-system "$scratch"' EXIT
+
+run_part() {
+    local status=0
+    mkdir "$scratch/$1"
+    # A cgroup namespace below this group gives Docker and systemd a root of their own.
+    cgroup=$(mktemp -d "$(findmnt -fnt cgroup2 -o TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)/cellfs-test.XXXXXX")
+    chmod 755 "$cgroup"
+    (
+        echo "$BASHPID" >"$cgroup/cgroup.procs"
+        exec timeout --verbose --signal=KILL 20m \
+            env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 HOME=/root \
+            unshare --net --mount --pid --cgroup --uts --ipc --fork --kill-child --mount-proc \
+            bash "packaging/tests/$1.sh" "$scratch" "$1"
+    ) </dev/null &
+    # Unlike a command in the foreground, `wait` lets a signal end this script at once.
+    wait $! || status=$?
+    remove_cgroup
+    rm -rf --one-file-system "${scratch:?}/$1"
+    return "$status"
+}
+
+install_tools "${parts[@]}"
+if [ -z "$program" ]; then
+    build_tools
+    rust
+    cargo build --locked
+    program=$(target_directory)/debug/cellfs
+fi
+strip -o "$scratch/cellfs" "$program"
+
+failed=()
+for part in "${parts[@]}"; do
+    "prepare_$part"
+    say "$part"
+    start=$SECONDS
+    if run_part "$part"; then result=passed; else result=FAILED failed+=("$part"); fi
+    say "$part: $result after $((SECONDS - start)) s"
+done
+[ ${#failed[@]} = 0 ] || die "failed: ${failed[*]}"

@@ -1,0 +1,264 @@
+# shellcheck shell=bash disable=SC2016 # The machines' shells expand the variables.
+# Takes the packages through their life under real systemd, with the commands of docs/install.md.
+# shellcheck source=packaging/tests/machines.sh
+. packaging/tests/machines.sh
+
+# follow MACHINE HEADING: runs a section of the manual. The output goes to $output.
+follow() {
+    local commands
+    commands=$(section install.md "$2")
+    quietly "$1" "${commands//TICKET/${ticket-}}"
+}
+quietly() { output=$(on "$@" 2>&1) || fail "on $1: $2"$'\n'"$output"; }
+
+main_process() { on "$1" 'systemctl show --value -p MainPID cellfs'; }
+user_process() { as_anna "$1" 'systemctl --user show --value -p MainPID cellfs'; }
+# The link ends in "(deleted)" while a process runs a program that was replaced.
+program_of() { on "$1" "readlink /proc/$2/exe"; }
+
+# hold_open MACHINE USER FILE: a process writes a line to the file, and a second when `release` asks.
+hold_open() {
+    on "$1" "rm -f /tmp/held-$2 /tmp/release-$2
+        systemd-run -q --uid $2 sh -ec 'exec 3>$3; echo before >&3; touch /tmp/held-$2
+            until [ -e /tmp/release-$2 ]; do sleep 0.1; done; echo after >&3'"
+    wait_until on "$1" "test -e /tmp/held-$2"
+}
+release() {
+    on "$1" "touch /tmp/release-$2"
+    wait_until prints $'before\nafter' on "$1" "runuser -u $2 cat $3"
+}
+
+test_installation() {
+    local machine
+    step 'two fresh Debian machines boot, and install the package with its dependencies'
+    boot one 10.0.0.1
+    boot two 10.0.0.2
+    for machine in one two; do
+        expect '' on "$machine" 'type -p git fusermount3 || true'
+        offer "$machine" 1
+        follow "$machine" 'Debian and Ubuntu'
+        expect '' on "$machine" 'type -p cc gcc rustc cargo || true'
+        expect inactive on "$machine" 'systemctl is-active cellfs || true'
+    done
+
+    step 'the service starts'
+    follow one 'Start the service'
+    ticket=$(grep '^cellfs1' <<<"$output")
+    on one 'echo hello >/mnt/cell/hello'
+    expect_failure grep -E 'cellfs1[a-z0-9]{20}' <<<"$(on one 'journalctl --sync && journalctl -u cellfs')"
+}
+
+# Runs before the second machine joins, because any member may run a mirror.
+test_mirror() {
+    step 'a mirror pushes over SSH'
+    install -D -m 600 ~/.ssh/id_ed25519 "$work/one/root/.ssh/id_ed25519"
+    quietly one "cellfs serve --state /root/server --listen 127.0.0.1:0 --ssh-listen 127.0.0.1:2222 --ssh-key '$(cat ~/.ssh/id_ed25519.pub)'"
+    quietly one 'echo "[127.0.0.1]:2222 $(cellfs ssh host-key --state /root/server)" >~/.ssh/known_hosts
+        cellfs volume create copy --state /root/server
+        cellfs mirror add ssh://git@127.0.0.1:2222/copy --push'
+    wait_until prints hello on one 'rm -rf /root/copy && git clone -q ssh://git@127.0.0.1:2222/copy /root/copy && cat /root/copy/hello'
+    quietly one 'cellfs mirror remove ssh://git@127.0.0.1:2222/copy && cellfs umount --all --state /root/server'
+}
+
+test_join() {
+    step 'the second machine joins'
+    follow two 'Join a second machine'
+    wait_until prints hello on two 'cat /mnt/cell/hello'
+}
+
+write_requests() {
+    on one 'curl -sf http://127.0.0.1:3838/metrics' | awk '/^cellfs_fuse_request.*_count.*"write"/ { print $2 }'
+}
+
+test_folder() {
+    local dir before
+    step 'an ordinary user works in replicated and in local paths'
+    on one 'echo node_modules/ >/mnt/cell/.cellfsignore && install -d -o anna -g anna /mnt/cell/app'
+    for dir in src node_modules; do
+        expect $'2750 anna 4 1000000000\na\nb' as_anna one "mkdir -m 700 /mnt/cell/app/$dir && cd /mnt/cell/app/$dir
+            echo a >f; echo b >>f; flock f true; ln f hard; ln -s g soft; mkfifo fifo; mkdir -p d/e; rm -r d hard fifo
+            mv f g; chmod 2750 g; touch -d @1000000000 g; sync g; stat -c '%a %U %s %Y' g; cat soft"
+        on one "cd /mnt/cell/app/$dir && mknod device c 1 5 && mknod disk b 7 0 && chown anna device && rm device disk"
+    done
+    expect app/node_modules on one 'cellfs ignore'
+    wait_until prints $'a\nb' on two 'cat /mnt/cell/app/src/soft'
+    expect src on two 'ls /mnt/cell/app'
+
+    step "a remote change raises events for that user, in the user's private directory"
+    on one 'systemd-run -q --uid anna -u watcher sh -c "exec inotifywait -m --format %e:%f /mnt/cell/app/src >/tmp/events 2>&1"'
+    wait_until on one 'grep established /tmp/events'
+    on two 'echo new >/mnt/cell/app/src/remote'
+    wait_until on one 'grep CREATE:remote /tmp/events && grep CLOSE_WRITE,CLOSE:remote /tmp/events'
+    on two 'rm /mnt/cell/app/src/remote'
+    wait_until on one 'grep DELETE:remote /tmp/events'
+    on one 'systemctl stop watcher'
+
+    step "that user's writes to a large file bypass the node"
+    as_anna one 'head -c 3M /dev/urandom >/mnt/cell/app/large'
+    on one 'cellfs sync --on all' >/dev/null
+    before=$(write_requests)
+    [ "$before" -gt 0 ] || fail 'the metrics do not count writes'
+    as_anna one 'echo appended >>/mnt/cell/app/large'
+    expect "$before" write_requests
+    wait_until prints "$(on one 'sha256sum /mnt/cell/app/large')" on two 'sha256sum /mnt/cell/app/large'
+}
+
+test_settings() {
+    local process
+    step 'a reload starts SSH on port 22, a checkout, and a check in Node.js'
+    cat >"$work/one/etc/check.js" <<'END'
+const write = JSON.parse(require("fs").readFileSync(0, "utf8"));
+if (write.volume === "forbidden") {
+  console.error("refused by Node.js");
+  process.exit(1);
+}
+END
+    cat >>"$work/one/etc/cellfs.toml" <<END
+ssh-listen = ":22"
+ssh-key = "$(cat ~/.ssh/id_ed25519.pub)"
+checkout = "/srv/files"
+before-accept = "node /etc/check.js"
+END
+    process=$(main_process one)
+    on one 'systemctl reload cellfs'
+    expect "$process" main_process one
+    git init -q -b main "$work/project"
+    echo pushed >"$work/project/f"
+    git -C "$work/project" add f
+    git -C "$work/project" commit -q -m 'Add a file'
+    git -C "$work/project" push -q git@10.0.0.1:project main
+    expect_in 'refused by Node.js' "$(git -C "$work/project" push git@10.0.0.1:forbidden main 2>&1)"
+    wait_until prints pushed as_anna one 'cat /srv/files/project/f'
+    sftp -q -b - git@10.0.0.1 <<<"put $work/project/f cell/uploaded" >/dev/null
+    wait_until prints pushed on two 'cat /mnt/cell/uploaded'
+
+    step 'the service returns after a kill'
+    on one 'systemctl kill --kill-who=main -s KILL cellfs'
+    wait_until on one "[ \$(systemctl show --value -p MainPID cellfs) != $process ] && systemctl is-active cellfs"
+    expect hello on one 'cat /mnt/cell/hello'
+}
+
+test_user_service() {
+    step 'an ordinary user starts a service'
+    on one 'loginctl enable-linger anna'
+    wait_until on one 'systemctl is-active user@1234'
+    as_anna one "$(section install.md 'A service for an ordinary user')" 2>/dev/null
+    expect mine as_anna one 'echo mine >~/cell/mine && cat ~/cell/mine'
+    expect fuse.cellfs on one 'findmnt -n -o FSTYPE /home/anna/cell'
+}
+
+test_upgrade() {
+    local system user process
+    step 'an upgrade switches both services, and open files stay open'
+    system=$(main_process one) user=$(user_process one)
+    hold_open one root /mnt/cell/held
+    hold_open one anna /home/anna/cell/held
+    offer one 2
+    follow one 'Debian and Ubuntu'
+    expect_not_in Warning "$output"
+    for process in "$system" "$user"; do expect /usr/bin/cellfs program_of one "$process"; done
+    release one root /mnt/cell/held
+    release one anna /home/anna/cell/held
+    wait_until prints $'before\nafter' on two 'cat /mnt/cell/held'
+    on one 'grep -q ^ssh-listen /etc/cellfs.toml'
+
+    step 'if the switch fails, the upgrade warns and the old node goes on'
+    process=$(main_process two)
+    hold_open two root /mnt/cell/held-two
+    on two 'echo "mistake = 1" >>/etc/cellfs.toml'
+    offer two 2
+    follow two 'Debian and Ubuntu'
+    expect_in 'did not switch' "$output"
+    expect '/usr/bin/cellfs (deleted)' program_of two "$process"
+    on two 'sed -i /^mistake/d /etc/cellfs.toml && systemctl reload cellfs'
+    expect /usr/bin/cellfs program_of two "$process"
+    release two root /mnt/cell/held-two
+
+    step 'an upgrade switches a node that /etc/fstab started, and starts no service'
+    quietly two 'systemctl stop cellfs
+        echo "cell /mnt/cell cellfs config=/etc/cellfs.toml,noauto 0 0" >/etc/fstab && mount /mnt/cell'
+    process=$(on two 'cellfs status --json' | jq .pid)
+    hold_open two root /mnt/cell/held-fstab
+    quietly two 'apt reinstall ./cellfs_*.deb'
+    expect /usr/bin/cellfs program_of two "$process"
+    release two root /mnt/cell/held-fstab
+    expect inactive on two 'systemctl is-active cellfs || true'
+    quietly two 'cellfs umount --all && : >/etc/fstab'
+}
+
+# expect_removed MACHINE
+expect_removed() {
+    expect '' on "$1" 'set +e; findmnt -t fuse.cellfs; grep -lx cellfs /proc/[0-9]*/comm 2>/dev/null; type -p cellfs; true'
+    expect '' on "$1" 'find /etc/systemd /usr/lib/systemd -name "cellfs*"'
+    on "$1" 'test -d /var/lib/cellfs/volumes/cell'
+}
+
+test_removal() {
+    local node state='find /var/lib/cellfs /home/anna/.local/state/cellfs -type f -exec sha256sum {} + | sort' before
+    step 'remove stops both services, and neither remove nor purge touches the state'
+    node=$(on one 'cellfs status --json' | jq .node)
+    follow one Remove
+    expect_removed one
+    before=$(on one "$state")
+    on one 'test -e /etc/cellfs.toml'
+    quietly one 'apt purge cellfs && test ! -e /etc/cellfs.toml'
+    expect "$before" on one "$state"
+
+    step 'a new installation is the same node, with the same files'
+    follow one 'Debian and Ubuntu'
+    follow one 'Start the service'
+    expect "$node" jq .node <<<"$(on one 'cellfs status --json')"
+    expect $'a\nb' as_anna one 'cat /mnt/cell/app/node_modules/g'
+    expect mine as_anna one 'systemctl --user start cellfs && cat ~/cell/mine'
+}
+
+# expect_service_runs PROGRAM: the service of machine two runs this program, as a member of the cell.
+expect_service_runs() {
+    local mark=$EPOCHREALTIME
+    follow two 'Start the service'
+    expect "$1" program_of two "$(main_process two)"
+    on two "echo $mark >/mnt/cell/form"
+    wait_until prints "$mark" on one 'cat /mnt/cell/form'
+}
+
+test_other_forms() {
+    local process
+    step 'the RPM package installs, upgrades with a file open, and is removed'
+    quietly two 'apt install git fuse3 rpm && apt purge cellfs'
+    offer two 1
+    # The database of rpm knows none of Debian's packages.
+    quietly two 'rpm -U --nodeps --force-debian cellfs-*.rpm'
+    expect_service_runs /usr/bin/cellfs
+    process=$(main_process two)
+    hold_open two root /mnt/cell/held-rpm
+    offer two 2
+    quietly two 'rpm -U --nodeps --force-debian cellfs-*.rpm'
+    expect /usr/bin/cellfs program_of two "$process"
+    release two root /mnt/cell/held-rpm
+    quietly two 'rpm -e --force-debian cellfs'
+    expect_removed two
+
+    step 'the archive installs a service and the mount helpers'
+    offer two 1
+    follow two Archive
+    expect_service_runs /usr/local/bin/cellfs
+    quietly two 'mkdir /mnt/again && mount -t cellfs cell /mnt/again && test -e /mnt/again/hello && systemctl disable --now cellfs'
+
+    step 'the units of the repository run a program in /usr/local/bin'
+    on two 'rm -r /usr/local/lib/systemd /etc/cellfs.toml'
+    cp -r packaging "$work/two/packages"
+    follow two Source
+    expect_service_runs /usr/local/bin/cellfs
+    follow two 'Remove an installation from source'
+    expect_removed two
+}
+
+test_installation
+test_mirror
+test_join
+test_folder
+test_settings
+test_user_service
+test_upgrade
+test_removal
+test_other_forms
