@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan]
+#                      [gossip] [copies] [wan] [ssh]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -16,6 +16,7 @@
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
+# ssh     Compares a clone and SFTP with OpenSSH's sshd. Needs root, and the tools of the tests.
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
 #         70 GB of disk; `benches/bench-copies.py --help` has smaller sizes and single parts.
@@ -139,6 +140,12 @@ if wanted ignored; then
     cargo build --release --locked --quiet
     machine
     benches/bench-ignored.sh "$target/release/cellfs"
+fi
+
+if wanted ssh; then
+    cargo build --release --locked --quiet
+    machine
+    benches/bench-ssh.sh "$target/release/cellfs"
 fi
 
 if wanted copies; then

@@ -15,6 +15,4 @@ else
     export CELLFS_CHECKOUT="${CELLFS_CHECKOUT-/srv/cellfs}"
     set -- serve --foreground "$@"
 fi
-[ -n "$CELLFS_SSH_LISTEN" ] || unset CELLFS_SSH_LISTEN
-[ -n "${CELLFS_CHECKOUT-}" ] || unset CELLFS_CHECKOUT
 exec cellfs "$@"

@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.."
 . packaging/common.sh
 
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
-    acl make binutils tar stress-ng git-lfs python3-venv shellcheck)
+    acl make binutils tar stress-ng git-lfs python3-venv shellcheck openssh-client sshfs rclone restic)
 
 # Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
 promtool_alone() (
@@ -54,16 +54,24 @@ nginx_alone() (
     as_root install -m 755 usr/sbin/nginx /usr/local/bin/nginx
 )
 
+# The tests start their own sshd. Debian's service neither starts now nor at boot while this file exists.
+sshd_without_service() {
+    say "sshd: installing it; /etc/ssh/sshd_not_to_be_run keeps its service off"
+    as_root install -D -m 644 /dev/null /etc/ssh/sshd_not_to_be_run
+    packages openssh-server
+}
+
 if [ "${1-}" = --for-tests ]; then
     build_tools
     if has_apt; then
         packages "${to_test[@]}"
     else
         say "packages: the tests need what Debian calls ${to_test[*]}"
-        programs promtool:prometheus nginx:nginx
+        programs promtool:prometheus nginx:nginx sshd:openssh-server
     fi
     command -v promtool >/dev/null || promtool_alone
     command -v nginx >/dev/null || nginx_alone
+    [ -x /usr/sbin/sshd ] || sshd_without_service
     rust
     gitea_from_conda
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do

@@ -7,7 +7,11 @@ nodes=(node-one node-two node-three)
 
 # Debian has Compose as a program of its own.
 docker() {
-    if [ "$1" = compose ]; then docker-compose "${@:2}"; else command docker "$@"; fi
+    if [ "$1" = compose ]; then
+        docker-compose "${@:2}" >"$work/compose.log" 2>&1 || fail "docker $*"$'\n'"$(cat "$work/compose.log")"
+    else
+        command docker "$@"
+    fi
 }
 container_of() { docker ps -aq --filter "label=com.docker.compose.service=$1"; }
 health_of() { docker inspect -f '{{.State.Health.Status}}' "$1"; }
@@ -31,7 +35,10 @@ push() {
 
 wait_for_cell() {
     local node
-    for node in "${nodes[@]}"; do wait_until prints 2 connected_peers "$(container_of "$node")"; done
+    for node in "${nodes[@]}"; do
+        wait_for_node "$(container_of "$node")"
+        wait_until prints 2 connected_peers "$(container_of "$node")"
+    done
 }
 
 # Prints each node's name, id, cell, number of peers and host key.
@@ -82,7 +89,7 @@ test_compose() {
     docker compose stop node-three
     expect 0 docker inspect -f '{{.State.ExitCode}}' "$(container_of node-three)"
     wait_until docker exec "$one" sh -c 'cellfs status --check; [ $? = 6 ]'
-    docker exec "$one" sh -c "$(docker inspect -f '{{index .Config.Healthcheck.Test 1}}' cellfs)" >/dev/null
+    docker exec "$one" sh -c "$(docker inspect -f '{{index .Config.Healthcheck.Test 1}}' cellfs)" >/dev/null 2>&1
     docker compose start node-three
     wait_for_cell
 
@@ -132,7 +139,7 @@ test_variants() {
     expect_clean_log bare "$CELLFS_SECRET"
 
     step 'a container whose node does not answer becomes unhealthy'
-    docker exec bare sh -c 'rm "$(find "$CELLFS_STATE" -type s)"'
+    docker exec bare sh -c 'rm "$CELLFS_STATE/control.sock"'
     wait_until prints unhealthy health_of bare
 
     step 'empty variables switch SSH and the checkout off'

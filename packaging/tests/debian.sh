@@ -116,11 +116,12 @@ END
     cat >>"$work/one/etc/cellfs.toml" <<END
 ssh-listen = ":22"
 ssh-key = "$(cat ~/.ssh/id_ed25519.pub)"
+ssh-socket = "/var/lib/cellfs-ssh/socket"
 checkout = "/srv/files"
 before-accept = "node /etc/check.js"
 END
     process=$(main_process one)
-    on one 'systemctl reload cellfs'
+    on one 'install -d -g anna -m 750 /var/lib/cellfs-ssh && systemctl reload cellfs'
     expect "$process" main_process one
     git init -q -b main "$work/project"
     echo pushed >"$work/project/f"
@@ -129,6 +130,7 @@ END
     git -C "$work/project" push -q git@10.0.0.1:project main
     expect_in 'refused by Node.js' "$(git -C "$work/project" push git@10.0.0.1:forbidden main 2>&1)"
     wait_until prints pushed as_anna one 'cat /srv/files/project/f'
+    expect_in "$(cut -d ' ' -f 2 ~/.ssh/id_ed25519.pub)" "$(as_anna one 'cellfs ssh authorized-keys /var/lib/cellfs-ssh/socket')"
     sftp -q -b - git@10.0.0.1 <<<"put $work/project/f cell/uploaded" >/dev/null
     wait_until prints pushed on two 'cat /mnt/cell/uploaded'
 

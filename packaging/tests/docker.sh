@@ -7,7 +7,7 @@ export DOCKER_HOST=unix:///run/docker.sock
 
 show_logs() {
     local name
-    tail -n 20 "$work/dockerd.log"
+    grep -v 'level=info\|level=warning' "$work/dockerd.log" | tail -n 20 || true
     for name in $(timeout 20 docker ps -a --format '{{.Names}}'); do
         printf '\n---- %s\n' "$name"
         timeout 20 docker logs --tail 40 "$name" || true
@@ -18,8 +18,9 @@ address_of() { docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddres
 # status_of CONTAINER FILTER: applies a filter of jq to the node's status.
 status_of() { docker exec "$1" cellfs status --json | jq -r "$2"; }
 connected_peers() { status_of "$1" '[.peers[] | select(.state == "connected")] | length'; }
-# The node answers this only when it has started.
-wait_for_node() { wait_until docker exec "$1" cellfs status; }
+# A node prints its id when all its servers listen.
+has_started() { docker logs "$1" | grep '^node '; }
+wait_for_node() { wait_until has_started "$1"; }
 
 # expect_clean_log CONTAINER SECRET: the log has no secret, no ticket and no URL with a token.
 expect_clean_log() {
@@ -35,6 +36,9 @@ step 'Docker starts'
 [ ! -d /etc/docker ] || mount -t tmpfs tmpfs /etc/docker
 [ ! -d /opt ] || mount -t tmpfs tmpfs /opt
 echo '{}' >"$work/daemon.json"
+# Deleting the images from a disk can take as long as the test.
+mkdir "$work/docker"
+mount -t tmpfs tmpfs "$work/docker"
 dockerd --config-file "$work/daemon.json" --data-root "$work/docker" --host "$DOCKER_HOST" >"$work/dockerd.log" 2>&1 &
 wait_until docker info
 

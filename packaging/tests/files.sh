@@ -62,7 +62,7 @@ step 'bash, zsh and fish complete a command'
 step 'the wheel runs with uvx and installs with pipx'
 # pipx would first update pip, for which it needs the network.
 /usr/bin/python3 -m venv "$work/pipx-shared"
-export PATH=$prepared:$PATH UV_OFFLINE=1 PIP_NO_INDEX=1 PIPX_SHARED_LIBS=$work/pipx-shared
+export PATH=$prepared/uv:$HOME/.local/bin:$PATH UV_OFFLINE=1 PIP_NO_INDEX=1 PIPX_SHARED_LIBS=$work/pipx-shared
 commands=$(section install.md Wheel)
 expect_in "$version" "$(bash -e -c "$commands")"
 expect "$version" ~/.local/bin/cellfs --version
@@ -76,9 +76,9 @@ git init -q -b main "$work/project"
 echo pushed >"$work/project/f"
 git -C "$work/project" add f
 git -C "$work/project" commit -q -m 'Add a file'
-git -C "$work/project" push -q "$(~/.local/bin/cellfs url --write)" main
+git -C "$work/project" push -q "$(cellfs url --write)" main
 wait_until prints pushed cat "$work/folder/f"
-~/.local/bin/cellfs umount --all >/dev/null
+cellfs umount --all >/dev/null
 
 step 'without apt, setup.sh names what is missing'
 mkdir "$work/bin"

@@ -74,6 +74,6 @@ prepare_files() {
         python3 -m venv "$cache/uv"
         "$cache/uv/bin/pip" install --quiet uv
     fi
-    cp "$cache"/uv/bin/{uv,uvx} "$scratch"
+    install -D -t "$scratch/uv" "$cache"/uv/bin/{uv,uvx}
     build_packages 1
 }

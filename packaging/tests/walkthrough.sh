@@ -38,8 +38,8 @@ git commit -q -a -m 'version two of my data'
 git push -q cellstate master
 wait_until prints '{"hello": "again"}' docker exec node-two cat "$greetings"
 
-step 'the key works on the other node, and another key does not'
-git clone -q "git@$(address_of node-two):my-data" "$work/clone"
+step 'the key can clone, and another key cannot'
+git clone -q "git@${IP:?}:my-data" "$work/clone"
 cmp greetings.json "$work/clone/greetings.json"
 ssh-keygen -q -t ed25519 -N '' -f "$work/other-key"
 expect_failure env GIT_SSH_COMMAND="ssh -o IdentitiesOnly=yes -i $work/other-key" git ls-remote cellstate 2>"$work/refusal"
