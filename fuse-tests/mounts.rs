@@ -61,14 +61,14 @@ fn the_join_line_stays_the_same_until_it_is_used() {
         last.expect("a ticket").to_owned()
     };
     let node = lab.first("n1");
-    let first = ticket(&node.startup_lines.join("\n"));
     let mounted_again = |node: &harness::RunningNode, name: &str| {
         let dir = lab.mount_point(name).display().to_string();
         ticket(&node.cli(&["mount", &dir]))
     };
+    let first = mounted_again(&node, "first");
     assert_eq!(mounted_again(&node, "second"), first);
     let node = node.stop().start();
-    assert_eq!(ticket(&node.startup_lines.join("\n")), first);
+    assert_eq!(mounted_again(&node, "restarted"), first);
     assert_ne!(node.invite(1), first, "who asks for a ticket gets his own");
     let other = lab.node("n2").join(&first).start();
     let next = mounted_again(&node, "third");

@@ -333,7 +333,10 @@ fn foreground_node_exits_cleanly_on_sigterm() {
     let mut out = String::new();
     let mut stdout = child.stdout.take().expect("piped");
     stdout.read_to_string(&mut out).expect("text");
-    assert!(out.contains("node abc123\njoin cellfs mount"), "{out}");
+    assert!(
+        out.contains("node abc123\n") && !out.contains("join"),
+        "{out}"
+    );
 }
 
 #[test]

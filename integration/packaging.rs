@@ -36,7 +36,10 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
     assert_eq!(named, known);
     let f = tempfile::NamedTempFile::new().expect("a file");
     fs::write(f.path(), keys.join("\n")).expect("written");
-    let source = ConfigLayer::read(f.path()).expect("all keys together are valid");
+    let mut source = ConfigLayer::read(f.path()).expect("all keys together are valid");
+    // These name files that do not exist here, or stand for the reader's own value.
+    (source.secret, source.secret_file) = (None, None);
+    (source.ssh_key, source.ssh_key_file) = (None, None);
     source.options(None).expect("and so are their values");
     fs::write(f.path(), &sample).expect("written");
     assert_eq!(

@@ -1,5 +1,5 @@
 //! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, [`git`]
-//! and [`lfs`], and the commands ([`cli`], [`export`]).
+//! and [`lfs`], the `ssh` server, and the commands ([`cli`], [`export`]).
 //!
 //! An interface translates between its protocol and the services. It decides nothing itself.
 
@@ -10,3 +10,4 @@ pub mod fuse;
 pub mod git;
 pub mod http;
 pub mod lfs;
+pub(crate) mod ssh;

@@ -4,6 +4,7 @@
 
 pub(crate) mod approval;
 pub(crate) mod blocking;
+pub(crate) mod checkout;
 pub mod copies;
 pub mod events;
 pub(crate) mod files;

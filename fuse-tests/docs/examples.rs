@@ -1,8 +1,8 @@
 //! Runs the shell blocks of `docs/getting-started.md`, `docs/git.md` and other pages.
 //!
 //! The environment gives every machine of a page a temporary state directory and a loopback port.
-//! Only two words of the commands are replaced: the folder `/mnt/cell` and the placeholder
-//! `TICKET`. A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
+//! Only the folder `/mnt/cell`, the placeholder `TICKET` and the SSH port are replaced in the
+//! commands. A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -243,6 +243,15 @@ fn git_examples_run() {
         &[r#"{"hello": "world"}"#, "greetings.json\nnotes.txt\n"],
     );
     assert!(!output.contains("notes.txt\nsecret\n"), "{output}");
+}
+
+#[test]
+fn ssh_and_checkout_examples_run() {
+    for page in ["ssh.md", "checkout.md"] {
+        let script = runnable_blocks(&read_page(page)).concat();
+        let script = script.replace("2222", &free_port().to_string());
+        assert_contains_all(&ExampleMachine::new("desktop").run(&script), &["hello\n"]);
+    }
 }
 
 #[needs::fuse]

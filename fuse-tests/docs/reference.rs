@@ -100,7 +100,14 @@ fn cli_page_lists_every_command_and_flag() {
             continue;
         }
         let mut documented = flags_in(row[1]);
-        if !["cellfs version", "cellfs eval gossip"].contains(&command.as_str()) {
+        let without_node = [
+            "version",
+            "eval gossip",
+            "completions",
+            "manual-pages",
+            "ssh authorized-keys",
+        ];
+        if !without_node.contains(&words[1..].join(" ").as_str()) {
             documented.insert("--state");
         }
         let actual: BTreeSet<&str> = options(&help).into_keys().flatten().collect();

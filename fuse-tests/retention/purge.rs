@@ -59,7 +59,9 @@ fn files_with_secret(path: &Path) -> Vec<PathBuf> {
     let mut found: Vec<_> = entries
         .flat_map(|it| files_with_secret(&it.path()))
         .collect();
-    if path.is_file() && fs::read(path).is_ok_and(|bytes| has_secret(&bytes)) {
+    // The hooks are links to the program.
+    let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
+    if is_file && fs::read(path).is_ok_and(|bytes| has_secret(&bytes)) {
         found.push(path.to_owned());
     }
     found

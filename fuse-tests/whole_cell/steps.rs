@@ -5,6 +5,7 @@
 //! disks. It must accept any state of the cell, because shrinking removes earlier steps. If a fault
 //! needs several steps in a row, also add a motif to `generate.rs`.
 
+mod containers;
 mod copies;
 mod files;
 mod leaders;
@@ -46,6 +47,9 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("gateways", "ask-leader", &[Running, FILE, SIZE, Word(&["lazy"])], leaders::put_and_ask_leader),
     kind("gateways", "batch", &[Running, FILE, FILE, SIZE], files::batch),
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
+    kind("gateways", "sftp", &[Running, FILE, SIZE], containers::upload),
+    kind("gateways", "check-out", &[Running], containers::check_out),
+    kind("members", "replace-secret", &[Running], containers::replace_secret),
     kind("objects", "add", &[Running, SIZE, Word(&["command", "http"])], files::add_object),
     kind("objects", "add-file", &[Running, FILE], files::add_file),
     kind("objects", "remove-object", &[Running], files::remove_object),

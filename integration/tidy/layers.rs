@@ -82,6 +82,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::retention", ANY_EARLIER),
     layer("services::handover", ANY_EARLIER),
     layer("services::history", ANY_EARLIER),
+    layer("services::checkout", ANY_EARLIER),
     layer("services::health", ANY_EARLIER),
     layer("services::wiring", ANY_EARLIER),
     layer(
@@ -102,6 +103,18 @@ const LAYERS: &[ModuleLayer] = &[
         "interfaces::api",
         &["base", "control", "fs", "services", "interfaces::http"],
     ),
+    layer(
+        "interfaces::ssh",
+        &[
+            "base",
+            "control",
+            "fs",
+            "network::peers",
+            "services",
+            "interfaces::http",
+            "interfaces::git",
+        ],
+    ),
     layer("interfaces::export", ANY_EARLIER),
     layer(
         "interfaces::cli",
@@ -112,6 +125,7 @@ const LAYERS: &[ModuleLayer] = &[
             "services",
             "interfaces::http",
             "interfaces::git",
+            "interfaces::ssh",
             "interfaces::export",
         ],
     ),

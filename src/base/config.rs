@@ -6,7 +6,9 @@
 mod file;
 pub mod paths;
 mod proxy;
+mod secret;
 mod share;
+mod ssh;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,14 +16,17 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use crate::base::cell_secret::CellSecret;
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
+use crate::base::secret_text::SecretText;
 use crate::base::{duration, size};
 
 pub use file::KEYS;
 pub use proxy::{ProxyOptions, PublicUrl};
 pub use share::{ShareOptions, parse_weight, parse_zone};
+pub use ssh::SshOptions;
 
 /// The default port for peers (UDP) and HTTP (TCP).
 pub const PORT: u16 = 3838;
@@ -97,6 +102,20 @@ pub struct ConfigLayer {
     pub join_timeout: Option<String>,
     /// A token for `join`.
     pub token: Option<String>,
+    /// The cell's shared secret.
+    pub secret: Option<SecretText>,
+    /// A file with that secret.
+    pub secret_file: Option<PathBuf>,
+    /// The directory in which the volumes are kept as plain files.
+    pub checkout: Option<PathBuf>,
+    /// The address of the SSH server.
+    pub ssh_listen: Option<String>,
+    /// The socket for the forced command of another SSH server.
+    pub ssh_socket: Option<PathBuf>,
+    /// Public keys that need no token.
+    pub ssh_key: Option<OneOrMany>,
+    /// A file with such keys.
+    pub ssh_key_file: Option<PathBuf>,
     /// The volume to mount.
     pub volume: Option<String>,
     /// The state directory.
@@ -177,6 +196,12 @@ pub struct NodeOptions {
     pub join_timeout: Duration,
     /// A token for `join`.
     pub token: Option<String>,
+    /// The cell's shared secret.
+    pub secret: Option<CellSecret>,
+    /// The directory in which the volumes are kept as plain files.
+    pub checkout: Option<PathBuf>,
+    /// How clients reach the node over SSH.
+    pub ssh: SshOptions,
     /// The volume to mount.
     pub volume: VolumeName,
     /// The state directory.
@@ -246,7 +271,7 @@ pub enum ConfigError {
         nearest: Option<&'static str>,
     },
     /// The file holds a secret and is readable by other users.
-    #[error("configuration {} holds a token or a ticket and can be read by other users", path.display())]
+    #[error("configuration {} holds a secret, a token or a ticket and can be read by other users", path.display())]
     OpenSecret {
         /// The file.
         path: PathBuf,
@@ -258,6 +283,14 @@ pub enum ConfigError {
         key: &'static str,
         /// The given value.
         value: String,
+        /// The reason.
+        why: String,
+    },
+    /// A value is invalid, and must not be repeated.
+    #[error("{key}: {why}")]
+    HiddenValue {
+        /// The key, as a flag.
+        key: &'static str,
         /// The reason.
         why: String,
     },
@@ -277,7 +310,11 @@ impl ConfigError {
             }),
             Self::OpenSecret { path } => Some(format!("chmod 600 {}", path.display())),
             Self::HalfTls(..) => Some("give both: --tls-cert FILE --tls-key FILE (PEM)".to_owned()),
-            Self::Value { key, .. } => match *key {
+            Self::Value { key, .. } | Self::HiddenValue { key, .. } => match *key {
+                "--secret" | "--secret-file" => Some(
+                    "for a new cell, make one with: head -c 24 /dev/urandom | base64".to_owned(),
+                ),
+                "--ssh-listen" => Some("for example: --ssh-listen 0.0.0.0:2222".to_owned()),
                 "--listen" => Some(format!("for example: --listen 0.0.0.0:{PORT}")),
                 "--public-url" => Some("for example: --public-url https://example.org".to_owned()),
                 "--trusted-proxy" => Some("for example: --trusted-proxy 10.0.0.0/24".to_owned()),
@@ -302,7 +339,19 @@ impl ConfigLayer {
     /// Fills the unset values from the lower-priority layer `below`.
     #[must_use]
     pub fn over(self, below: Self) -> Self {
+        // The two ways to give the secret are one setting.
+        let (secret, secret_file) = match (self.secret, self.secret_file) {
+            (None, None) => (below.secret, below.secret_file),
+            given => given,
+        };
         Self {
+            secret,
+            secret_file,
+            checkout: self.checkout.or(below.checkout),
+            ssh_listen: self.ssh_listen.or(below.ssh_listen),
+            ssh_socket: self.ssh_socket.or(below.ssh_socket),
+            ssh_key: self.ssh_key.or(below.ssh_key),
+            ssh_key_file: self.ssh_key_file.or(below.ssh_key_file),
             join: self.join.or(below.join),
             join_timeout: self.join_timeout.or(below.join_timeout),
             token: self.token.or(below.token),
@@ -340,6 +389,8 @@ impl ConfigLayer {
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let share = ShareOptions::parse(&self)?;
         let proxy = ProxyOptions::parse(&self)?;
+        let (secret, ssh) = (secret::parse(&self)?, SshOptions::parse(&self)?);
+        let checkout = self.checkout.filter(|dir| !dir.as_os_str().is_empty());
         let rate_limits = RateLimits {
             upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
             download: parse_option("--download-rate", &self.download_rate, parse_rate_limit)?
@@ -362,12 +413,21 @@ impl ConfigLayer {
             join_timeout: parse_option("--join-timeout", &self.join_timeout, duration::parse)?
                 .map_or(JOIN_TIMEOUT, Duration::from_secs),
             token: self.token,
+            secret,
+            checkout: checkout
+                .map(|dir| resolve_path("--checkout", dir))
+                .transpose()?,
+            ssh,
             volume: volume.parse().map_err(|_| {
                 let why = "a volume's name has letters, digits, '.', '_' and '-', at most 100";
                 bad_value("--volume", &volume, why)
             })?,
             state: resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?,
-            listen: parse_listen(self.listen.as_deref().unwrap_or("").trim())?,
+            listen: parse_listen(
+                "--listen",
+                self.listen.as_deref().unwrap_or("").trim(),
+                PORT,
+            )?,
             tls,
             plain_http: self.plain_http.unwrap_or(false),
             proxy,
@@ -443,21 +503,35 @@ fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError
     Ok(std::path::absolute(&path).unwrap_or(path))
 }
 
+/// Reads the text file that the setting `key` names.
+fn read_named_file(key: &'static str, path: &Path) -> Result<String, ConfigError> {
+    let text = crate::base::text_file::read(&resolve_path(key, path.to_owned())?);
+    text.map_err(|error| bad_value(key, path.display(), error))
+}
+
 /// Parses `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or an empty string.
-fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
+fn parse_listen(
+    key: &'static str,
+    text: &str,
+    default_port: u16,
+) -> Result<SocketAddr, ConfigError> {
     let any = std::net::IpAddr::from([0, 0, 0, 0]);
     if text.is_empty() {
-        return Ok(SocketAddr::new(any, PORT));
+        return Ok(SocketAddr::new(any, default_port));
     }
     let parsed = text
         .parse::<SocketAddr>()
         .ok()
-        .or_else(|| text.parse().ok().map(|ip| SocketAddr::new(ip, PORT)))
+        .or_else(|| {
+            text.parse()
+                .ok()
+                .map(|ip| SocketAddr::new(ip, default_port))
+        })
         .or_else(|| {
             let port = text.strip_prefix(':')?.parse().ok()?;
             Some(SocketAddr::new(any, port))
         });
-    parsed.ok_or_else(|| bad_value("--listen", text, "not an IP address with a port"))
+    parsed.ok_or_else(|| bad_value(key, text, "not an IP address with a port"))
 }
 
 fn node_name(given: Option<String>) -> Result<String, ConfigError> {
@@ -562,8 +636,13 @@ mod tests {
             ("[::1]:5", "[::1]:5"),
             ("::1", "[::1]:3838"),
         ] {
-            assert_eq!(parse_listen(text).expect(text).to_string(), addr);
+            assert_eq!(
+                parse_listen("--listen", text, PORT)
+                    .expect(text)
+                    .to_string(),
+                addr
+            );
         }
-        assert!(parse_listen("here:1").is_err());
+        assert!(parse_listen("--listen", "here:1", PORT).is_err());
     }
 }

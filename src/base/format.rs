@@ -44,14 +44,19 @@ pub const REMOVALS: u8 = 1;
 pub const UNFINISHED: u8 = 1;
 /// Named tokens. Stored as the first byte of a setting's value.
 pub const TOKENS: u8 = 1;
+/// The SSH keys of tokens. Stored as the first byte of a setting's value.
+pub const SSH_KEYS: u8 = 1;
+/// The index of a checkout. Stored as the first byte of the file.
+pub const CHECKOUT: u8 = 1;
 
 /// The inode tables passed from a restarting node to the next process.
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 21] = [
+pub const DISK: [(&str, u8); 23] = [
     ("away", COPY_STATES),
     ("cell", CELL),
+    ("checkout", CHECKOUT),
     ("chunks", CHUNKS),
     ("gaps", REMOVALS),
     ("handed", HANDOVER),
@@ -68,6 +73,7 @@ pub const DISK: [(&str, u8); 21] = [
     ("refs", REFS),
     ("retention", RETENTION),
     ("settings", SETTINGS),
+    ("ssh-keys", SSH_KEYS),
     ("tokens", TOKENS),
     ("tries", TRIES),
     ("unfinished", UNFINISHED),

@@ -41,6 +41,9 @@ pub struct PageEntry {
     /// The entry's type, size and version.
     #[serde(flatten)]
     pub description: EntryDescription,
+    /// The permission bits. Only listings that this node has made have them.
+    #[serde(skip)]
+    pub mode: u32,
 }
 
 /// One page of a listing, sorted by the bytes of the names.

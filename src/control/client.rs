@@ -12,6 +12,7 @@ use super::command::{Command, WithDownload, WithProgress, WithUpload};
 use super::failure::{CommandError, CommandExitCode, CommandResult};
 use super::lines::{self, LINE_BYTES_MAX, ProgressUpdate};
 use super::watched_stream::WatchedStream;
+use crate::base::container;
 
 /// The longest silence of a node that runs, unless the command has [`Command::NO_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,9 +32,13 @@ impl ControlClient {
     pub fn connect(state: &Path) -> CommandResult<Self> {
         Self::try_connect(state)?.ok_or_else(|| {
             let arg = state.display();
+            let aside = match container::is_inside() {
+                true => "; if the container has just started, its node may still wait for a member: docker logs CONTAINER",
+                false => "",
+            };
             CommandError::unreachable(format!("no node runs on state {arg}"))
             .hint(format!(
-                "start one: cellfs mount DIR --state {arg} (commands find their node by --state DIR or CELLFS_STATE)"
+                "start one: cellfs mount DIR --state {arg} (commands find their node by --state DIR or CELLFS_STATE){aside}"
             ))
         })
     }
@@ -147,7 +152,7 @@ impl ControlClient {
         };
         let state = self.state.display();
         let what = format!("the node on state {state} does not answer: {why}");
-        CommandError::unreachable(what).hint(format!("its log is {state}/log"))
+        CommandError::unreachable(what).hint(container::log_hint(&self.state))
     }
 }
 

@@ -48,7 +48,7 @@ impl From<StateLockError> for CommandError {
                 "cellfs status --state {0} shows that node; choose another --state DIR for a second one",
                 dir.display()
             )),
-            StateLockError::Io { .. } => f.hint("choose a directory that you may write: --state DIR"),
+            StateLockError::Io { .. } => f.hint(crate::base::container::state_hint()),
         }
     }
 }

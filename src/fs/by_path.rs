@@ -15,7 +15,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::change::{PathChange, PathEdit, WriteAttributes};
+pub use self::change::{CLIENT_MODE_BITS, PathChange, PathEdit, WriteAttributes};
 pub use self::edit::{EditRequest, NewContent, edit};
 pub use self::read::{PathReader, PathStatus, PathVisibility};
 use crate::base::name::SNAPSHOT_DIR_NAME;

@@ -36,6 +36,9 @@ mod paths;
 mod purge;
 mod restart;
 mod retention;
+mod secret;
+mod shell_files;
+mod ssh;
 mod start;
 mod startup_screen;
 mod status;
@@ -51,7 +54,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::base::pasted;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -178,6 +181,12 @@ enum CliCommand {
     /// Create, list and revoke access tokens
     #[command(subcommand)]
     Token(tokens::TokenSubcommand),
+    /// Manage the keys for git and SFTP over SSH
+    #[command(subcommand)]
+    Ssh(ssh::SshSubcommand),
+    /// Replace the cell's shared secret
+    #[command(subcommand)]
+    Secret(secret::SecretSubcommand),
     /// Admit the pending node with the given pairing code
     Admit(members::AdmitArgs),
     /// Leave the cell
@@ -186,6 +195,10 @@ enum CliCommand {
     Forget(leave::ForgetArgs),
     /// Print the version of cellfs and of its formats
     Version(version::VersionArgs),
+    /// Print the completion script for a shell
+    Completions(shell_files::CompletionsArgs),
+    /// Write the manual pages of all commands
+    ManualPages(shell_files::ManualPagesArgs),
     /// Run by git during a push
     #[command(hide = true)]
     Hook(hook::HookArgs),
@@ -241,10 +254,14 @@ impl CliCommand {
             Self::Invite(a) => members::invite(&a),
             Self::Url(a) => volumes::url(a),
             Self::Token(a) => tokens::run(a),
+            Self::Ssh(a) => ssh::run(a),
+            Self::Secret(a) => secret::run(a),
             Self::Admit(a) => members::admit(a),
             Self::Leave(a) => leave::leave(&a),
             Self::Forget(a) => leave::forget(a),
             Self::Version(a) => version::run(&a),
+            Self::Completions(a) => shell_files::print_completions(&a, CliArgs::command()),
+            Self::ManualPages(a) => shell_files::write_manual_pages(&a, CliArgs::command()),
             Self::Hook(a) => hook::run(&a),
         }
     }
@@ -267,7 +284,9 @@ pub fn main_with(
     respawn: RespawnFn<'_>,
 ) -> CommandExitCode {
     let mut words: Vec<OsString> = args.into_iter().collect();
-    if mount_helper::is_mount_helper(&words) {
+    if let Some(line) = hook::command_line(&words) {
+        words = line;
+    } else if mount_helper::is_mount_helper(&words) {
         words = match mount_helper::command_line(&words) {
             Ok(Some(words)) => words,
             Ok(None) => return CommandExitCode::Ok,

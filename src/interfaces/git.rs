@@ -14,7 +14,7 @@ mod child;
 pub(crate) mod hook;
 mod hook_server;
 mod notice;
-mod pkt;
+pub(super) mod pkt;
 mod push_refs;
 mod screen;
 mod service;
@@ -138,9 +138,8 @@ pub struct GitGateway {
     listings: ProcessPool,
     fetches: ProcessPool,
     pushes: ProcessPool,
-    hook_program: PathBuf,
     sessions: Arc<session::PushSessions>,
-    /// The directory of `hook.sock`.
+    /// The directory of the hooks and of `hook.sock`.
     hook_dir: PathBuf,
     /// An empty repository, advertised to clients pushing to a new volume.
     empty: PathBuf,
@@ -154,17 +153,18 @@ impl std::fmt::Debug for GitGateway {
 }
 
 impl GitGateway {
-    /// Starts the gateway, keeping the hook socket and an empty repository in `dir`. `cellfs` is
+    /// Starts the gateway, keeping the hooks, their socket and an empty repository in `dir`. `cellfs` is
     /// the executable run by the hooks. Requires a tokio runtime.
     ///
     /// # Errors
-    /// Fails if git is not installed or `dir` is unusable.
+    /// Fails if `dir` is unusable.
     pub fn open(host: Arc<dyn GitHost>, dir: &Path, cellfs: &Path) -> io::Result<Self> {
         // Hooks run in a different working directory.
         let (dir, cellfs) = (std::path::absolute(dir)?, std::path::absolute(cellfs)?);
         std::fs::create_dir_all(&dir)?;
         let empty = dir.join("empty.git");
         git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
+        git_setup::link_hooks(&dir, &cellfs)?;
         let sessions = Arc::default();
         let hooks = hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
         Ok(Self {
@@ -172,7 +172,6 @@ impl GitGateway {
             listings: ProcessPool::new("ref listings"),
             fetches: ProcessPool::new("fetches"),
             pushes: ProcessPool::new("pushes"),
-            hook_program: git_setup::running_program(&cellfs),
             sessions,
             hook_dir: dir,
             empty,

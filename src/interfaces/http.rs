@@ -38,7 +38,7 @@ use crate::base::access::AccessGrant;
 use crate::base::config::ProxyOptions;
 use crate::control::failure::CommandError;
 
-pub(super) use connection::server_builder;
+pub(super) use connection::{serve_in_process, server_builder};
 pub(super) use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
 pub(super) use range::{parse_conditions, parse_tags, requested_range};
 pub use reply::ResponseBody;

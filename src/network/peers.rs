@@ -45,6 +45,7 @@ mod nodeinfo;
 mod pending;
 mod proxy;
 mod routing;
+mod secret;
 mod session;
 mod set_sync;
 mod silence;

@@ -1,4 +1,5 @@
-//! Gives a starting node its membership: loads it from disk, joins a cell, or founds a cell.
+//! Gives a starting node its membership: loads it from disk, joins a cell, founds a cell, or
+//! admits itself with a secret.
 //!
 //! A node that was told to join never founds a cell. The node retries while no member answers,
 //! until `--join-timeout`. A refusal ends the wait once the other targets have been tried.
@@ -6,12 +7,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::base::cell_secret::CellSecret;
 use crate::base::config::NodeOptions;
+use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::network::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
+use crate::network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
 use crate::services::members::join_target::JoinTarget;
 
 /// The pause after no target answered.
@@ -27,6 +30,25 @@ pub(super) enum MembershipOrigin {
     Loaded,
     Joined,
     Founded,
+    /// The node has signed its own certificate with a chosen secret. The cell may be new or old.
+    SelfAdmitted,
+}
+
+/// The key of a secret, and the cell that the secret is for.
+struct SecretKey {
+    cell: NodeId,
+    key: NodeKey,
+}
+
+impl SecretKey {
+    fn derive(secret: &CellSecret) -> Self {
+        let key = NodeKey::from_seed(secret.derive_seed());
+        let cell = match secret {
+            CellSecret::Chosen(_) => key.node(),
+            CellSecret::Issued { cell, .. } => *cell,
+        };
+        Self { cell, key }
+    }
 }
 
 /// Loads, joins or founds the cell.
@@ -35,8 +57,36 @@ pub(super) async fn load_or_join_cell(
     config: &PeerConfig,
     readiness: &ReadinessReporter,
 ) -> CommandResult<(CellMembership, MembershipOrigin)> {
-    match CellMembership::load(&config.key, &config.state_dir) {
+    let secret = options.secret.as_ref().map(SecretKey::derive);
+    let loaded = CellMembership::load(&config.key, &config.state_dir);
+    match (&secret, &loaded) {
+        (Some(secret), Ok(cell)) if secret.cell != cell.id() => {
+            let state = options.state.display();
+            let what = format!("the secret is for another cell than the one in {state}");
+            return Err(CommandError::usage(what).hint(format!(
+                "only `cellfs secret replace` changes the secret of a cell. To move this node and its \
+                 files to the other cell, remove {state}/cell"
+            )));
+        }
+        (
+            Some(secret),
+            Err(
+                PeersError::NoCell
+                | PeersError::CellEnded(_)
+                | PeersError::Refused(PeerRefusal::Left),
+            ),
+        ) if secret.cell == secret.key.node() => {
+            let cell = CellMembership::admit_self(config, &secret.key)?;
+            return Ok((cell, MembershipOrigin::SelfAdmitted));
+        }
+        _ => {}
+    }
+    match loaded {
         Ok(cell) => return Ok((cell, MembershipOrigin::Loaded)),
+        Err(PeersError::NoCell) if options.join.is_empty() && secret.is_some() => {
+            let what = "a secret of `cellfs secret replace` needs a running member";
+            return Err(CommandError::usage(what).hint("name one with --join HOST"));
+        }
         Err(PeersError::NoCell) if options.join.is_empty() => {
             return Ok((
                 CellMembership::found(&config.key, &config.state_dir, &config.name)?,
@@ -55,13 +105,13 @@ pub(super) async fn load_or_join_cell(
         readiness.note(failure.what);
     }
     Ok((
-        join_with_retries(&targets, options, config, readiness).await?,
+        join_with_retries((&targets, secret.as_ref()), options, config, readiness).await?,
         MembershipOrigin::Joined,
     ))
 }
 
 async fn join_with_retries(
-    targets: &[JoinTarget],
+    (targets, secret): (&[JoinTarget], Option<&SecretKey>),
     options: &NodeOptions,
     config: &PeerConfig,
     readiness: &ReadinessReporter,
@@ -83,22 +133,26 @@ async fn join_with_retries(
         attempt += 1;
         let (mut refusal, mut silent) = (None, Vec::new());
         for target in targets {
-            let outcome = match (target, &token) {
-                (JoinTarget::Ticket(ticket), _) => {
+            let outcome = match (target, &token, secret) {
+                (JoinTarget::Host(host), _, Some(secret)) => {
+                    CellMembership::join_with_secret(config, host, (secret.cell, &secret.key)).await
+                }
+                (JoinTarget::Ticket(ticket), ..) => {
                     CellMembership::join_with_ticket(config, &ticket.to_string()).await
                 }
-                (JoinTarget::Host(host), Some(token)) => {
+                (JoinTarget::Host(host), Some(token), None) => {
                     CellMembership::join_with_token(config, host, token).await
                 }
-                (JoinTarget::Host(host), None) => match join_by_code(host, config, readiness).await
-                {
-                    Ok(outcome) => outcome,
-                    // The code depends on the host, so `--yes` may still match another target.
-                    Err(unconfirmed) => {
-                        refusal = Some(unconfirmed);
-                        continue;
+                (JoinTarget::Host(host), None, None) => {
+                    match join_by_code(host, config, readiness).await {
+                        Ok(outcome) => outcome,
+                        // The code depends on the host, so `--yes` may still match another target.
+                        Err(unconfirmed) => {
+                            refusal = Some(unconfirmed);
+                            continue;
+                        }
                     }
-                },
+                }
             };
             match outcome {
                 Ok(cell) => return Ok(cell),

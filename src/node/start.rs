@@ -11,7 +11,7 @@ use super::restart::InheritedState;
 use super::{NodeInner, VolumeName, restart};
 use crate::base::config::NodeOptions;
 use crate::base::sync::lock;
-use crate::control::failure::{CommandError, CommandResult};
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
 use crate::control::readiness::ReadinessReporter;
 use crate::control::server::ControlServer;
@@ -21,6 +21,7 @@ use crate::interfaces::git::{GitBackend, GitGateway};
 use crate::interfaces::http;
 use crate::interfaces::http::HttpSite;
 use crate::interfaces::lfs::{LfsBackend, LfsGateway};
+use crate::interfaces::ssh::{SshGateway, SshListeners};
 use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
 use crate::services::blocking::Blocking;
 use crate::services::volumes::MountedFolders as _;
@@ -74,6 +75,8 @@ async fn serve(
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
     options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
+    let ssh = SshListeners::bind(&options.ssh, &key).await?;
+    options.ssh.listen = ssh.address();
     let mut config = PeerConfig::new(
         key.clone(),
         options.state.clone(),
@@ -107,7 +110,7 @@ async fn serve(
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;
-    let result = match start_services(&node, lock, port, origin, readiness).await {
+    let result = match start_services(&node, lock, (port, ssh), origin, readiness).await {
         Ok(()) => {
             signals.wait(&node).await;
             restart_if_requested(&node, &peers).await
@@ -117,6 +120,13 @@ async fn serve(
     drain(&node, &peers).await;
     if let Err(e) = transfers.await {
         tracing::error!(error = %e, "the transfer task failed");
+    }
+    let is_refused = result
+        .as_ref()
+        .is_err_and(|it| it.code == CommandExitCode::Refused);
+    if is_refused && origin == MembershipOrigin::SelfAdmitted && node.members.others().is_empty() {
+        // The next start, with the right secret, must not find the membership of the wrong one.
+        std::fs::remove_dir_all(node.options.state.join("cell"))?;
     }
     result
 }
@@ -153,14 +163,20 @@ async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> 
 async fn start_services(
     node: &Arc<NodeInner>,
     lock: &StateLock,
-    port: HttpPort,
+    (port, ssh): (HttpPort, SshListeners),
     origin: MembershipOrigin,
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
     let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
     node.history.clear_scratch();
-    if origin == MembershipOrigin::Founded
-        && let Err(failure) = node.inventory.store_default_policy().await
+    let first_volume = match origin {
+        MembershipOrigin::Founded => Some(volume.clone()),
+        // The cell may be old, and then no other volume may begin to lose old versions.
+        MembershipOrigin::SelfAdmitted => crate::base::config::VOLUME.parse().ok(),
+        MembershipOrigin::Loaded | MembershipOrigin::Joined => None,
+    };
+    if let Some(first_volume) = first_volume
+        && let Err(failure) = node.inventory.store_default_policy(&first_volume).await
     {
         readiness.note(format!("old versions are kept forever: {}", failure.what));
     }
@@ -193,12 +209,8 @@ async fn start_services(
         volumes: node.volumes.clone(),
         objects: node.objects.clone(),
     });
-    let git = GitGateway::open(repositories, &node.options.state.join("git-door"), &exe).map_err(
-        |e| {
-            CommandError::failed(format!("cannot start the git gateway: {e}"))
-                .hint("apt-get install git")
-        },
-    )?;
+    let git = GitGateway::open(repositories, &node.options.state.join("git-door"), &exe)
+        .map_err(|e| CommandError::failed(format!("cannot start the git gateway: {e}")))?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), large_files));
     let api = ApiGateway::start(lfs, node);
     node.start_volume_jobs();
@@ -218,6 +230,7 @@ async fn start_services(
     if let Some(certificate) = port.tls {
         certificate.start_reloading(&node.jobs, node.health.certificate.clone());
     }
+    ssh.serve(SshGateway::new(node, site.clone()), &node.jobs);
     serve_http(node, port.listener, site);
     node.start_mirrors();
     let control = ControlServer::bind(lock)
@@ -237,7 +250,14 @@ async fn start_services(
         if was_off && !node.options.join.is_empty() {
             node.retention.tracker.catch_up_on_purges(readiness).await;
         }
+        if origin == MembershipOrigin::SelfAdmitted
+            && dir.is_some()
+            && node.members.has_connected_peers()
+        {
+            first_sync(node, &volume, readiness).await;
+        }
     }
+    node.checkout.start(&node.jobs).await?;
     if let Some(dir) = dir.clone() {
         let v = volume.clone();
         node.blocking(move |n| n.mount(&dir, &v, n.options.mount))

@@ -44,7 +44,8 @@ pub(crate) struct ApprovalService {
 /// A change that is not accepted yet. Absent fields are left out of the JSON.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct WriteProposal {
-    /// `push`, `put`, `delete`, `mkdir`, `rename`, `copy`, `put-object` or `delete-object`.
+    /// `push`, `put`, `delete`, `mkdir`, `rename`, `copy`, `symlink`, `attributes`, `put-object` or
+    /// `delete-object`.
     pub(crate) action: &'static str,
     pub(crate) volume: VolumeName,
     /// The name of the client's token.
@@ -129,7 +130,9 @@ impl ApprovalService {
         };
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]);
-        command.env_remove("CELLFS_JOIN").env_remove("CELLFS_TOKEN");
+        for secret in ["CELLFS_JOIN", "CELLFS_TOKEN", "CELLFS_SECRET"] {
+            command.env_remove(secret);
+        }
         command.env("CELLFS_STATE", self.options.state.as_path());
         command.envs(proposal.git_environment.iter().cloned());
         command.current_dir(&self.options.started_in);

@@ -18,6 +18,7 @@
 
 mod backend;
 mod call;
+mod draft;
 mod error;
 mod hot_files;
 mod leader;
@@ -33,11 +34,13 @@ mod upload;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::backend::FilesBackend;
 pub(crate) use self::call::{ClientCredentials, FilesCall, OldLeader};
+pub(crate) use self::draft::FileDraft;
 pub(crate) use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
 pub(crate) use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
@@ -47,8 +50,7 @@ pub(crate) use self::operation::{
     PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt,
 };
 pub(crate) use self::store::FilesStore;
-use self::upload::ReceivedBody;
-pub(crate) use self::upload::UploadSource;
+pub(crate) use self::upload::{ReceivedBody, UploadSource};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use crate::base::id::VolumeName;
@@ -111,6 +113,33 @@ impl Files {
             true => Ok(grant),
             false => Err(FilesError::OutOfScope(grant.volume, grant.path)),
         }
+    }
+
+    /// Lists the volumes on this node that the credentials cover, at least in part.
+    pub(crate) fn list_volumes(
+        &self,
+        credentials: &ClientCredentials,
+    ) -> FilesResult<Vec<VolumeName>> {
+        let grant = self.authorize(credentials, AccessRights::Read)?;
+        let mut names = self.backend.list_volumes();
+        names.retain(|name| grant.covers(name, &grant.path));
+        Ok(names)
+    }
+
+    /// Steps 1 and 2 of a write whose content arrives in any order. Returns the file that a
+    /// [`FileDraft`] collects the content in. [`Self::write`] repeats the steps.
+    pub(crate) async fn begin_draft(
+        &self,
+        call: &mut FilesCall,
+        path: &VolumePath,
+    ) -> FilesResult<NamedTempFile> {
+        self.check_scope(
+            (&call.credentials, AccessRights::Write),
+            &call.volume,
+            [path],
+        )?;
+        self.backend.check_write(call.demand.level)?;
+        self.backend.create_upload(&call.volume).await
     }
 
     /// Returns the attributes of a file or directory, in the present or at the revision `at`.
@@ -235,9 +264,10 @@ impl Files {
                 let slot = slot.map_err(|_| FilesError::TooManyUploads)?;
                 Ok((self.backend.create_upload(volume).await?, slot))
             };
-            let body = match part.has_content {
-                true => ReceivedBody::receive(source, create_file).await?,
-                false => ReceivedBody::default(),
+            let body = match part.has_content.then(|| source.take_whole()) {
+                Some(Some(whole)) => whole,
+                Some(None) => ReceivedBody::receive(source, create_file).await?,
+                None => ReceivedBody::default(),
             };
             if body.size() <= LARGE_FILE_THRESHOLD {
                 small_bytes += body.size();

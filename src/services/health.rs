@@ -24,6 +24,7 @@ use crate::control::failure::CommandResult;
 use crate::network::peers::MemberState;
 use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
+use crate::services::checkout::CheckoutService;
 use crate::services::copies::placement::PlacementService;
 use crate::services::copies::scrub::ScrubService;
 use crate::services::events::EventService;
@@ -57,6 +58,7 @@ pub(crate) struct HealthService {
     pub(crate) mirrors: Arc<MirrorService>,
     pub(crate) clocks: Arc<ClockWatch>,
     pub(crate) availability: Arc<AvailabilityCheck>,
+    pub(crate) checkout: Arc<CheckoutService>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) jobs: Jobs,
@@ -149,6 +151,11 @@ impl HealthService {
                 reasons.push(reason(Yellow, "mirror-failing", message));
             }
         }
+        let volumes = self.volumes.all();
+        let stuck = volumes.iter().filter_map(|it| it.warnings().line("prune"));
+        reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
+        let outdated = self.checkout.list_failures().into_iter();
+        reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
         let delay = self.events.failure();
         reasons.extend(delay.map(|why| reason(Yellow, "events-delayed", why)));
         let problems = self.certificate_problems().into_iter();

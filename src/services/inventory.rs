@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex};
 
 use self::kinds::{ContentKind, CopyHolding};
 use crate::base::cid::Cid;
-use crate::base::config::NodeOptions;
 use crate::base::id::{FileId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_bytes;
@@ -33,7 +32,6 @@ use crate::volume::{Volume, VolumeResult};
 
 /// Knows what content a volume has, and which old versions the policy keeps.
 pub(crate) struct InventoryService {
-    pub(crate) options: Arc<NodeOptions>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) state: InventoryState,

@@ -1,11 +1,13 @@
 //! This node's place in the cell: its key, what it may write, and the other members.
 //!
-//! The lowest service. `reconnect` applies `--join` on a member, and `state_keys` names what
-//! members gossip about themselves. Threads: any.
+//! The lowest service. `reconnect` applies `--join` on a member, `seek` finds the other holders of a
+//! `secret`, and `state_keys` names what members gossip about themselves. Threads: any.
 
 pub mod commands;
 pub(crate) mod join_target;
 mod reconnect;
+pub mod secret;
+mod seek;
 pub(crate) mod state_keys;
 #[cfg(test)]
 mod tests;
@@ -36,11 +38,14 @@ pub(crate) struct MemberService {
     pub(crate) key: NodeKey,
     /// Whether the node joined with a read-only ticket. Fixed while the node runs.
     pub(crate) is_read_only: bool,
+    /// The public key of the secret in the node's settings.
+    secret_key: Option<NodeId>,
     /// Empty while the node starts, and in unit tests.
     peers: OnceLock<Arc<PeerNetwork>>,
     is_leaving: AtomicBool,
     /// Stops the task that retries the addresses of `--join` when it is replaced.
     reconnecting: Mutex<Option<DropGuard>>,
+    host_warnings: Arc<seek::HostWarnings>,
 }
 
 impl MemberService {
@@ -50,7 +55,9 @@ impl MemberService {
         key: NodeKey,
         is_read_only: bool,
     ) -> Self {
+        let secret = options.secret.as_ref();
         Self {
+            secret_key: secret.map(|it| NodeKey::from_seed(it.derive_seed()).node()),
             options,
             stop,
             key,
@@ -58,6 +65,7 @@ impl MemberService {
             peers: OnceLock::new(),
             is_leaving: AtomicBool::new(false),
             reconnecting: Mutex::default(),
+            host_warnings: Arc::default(),
         }
     }
 
@@ -259,7 +267,9 @@ impl From<PeersError> for CommandError {
     fn from(e: PeersError) -> Self {
         match e {
             PeersError::Refused(r) => Self::refused(r),
-            PeersError::CellEnded(_) | PeersError::ReadOnlyMember => Self::refused(e),
+            PeersError::CellEnded(_) | PeersError::ReadOnlyMember | PeersError::WrongSecret => {
+                Self::refused(e)
+            }
             e => Self::failed(e),
         }
     }

@@ -153,6 +153,27 @@ impl SettingsService {
         self.spread().await
     }
 
+    /// Gives a key a value that loses against every change that any member makes or has made.
+    pub(crate) async fn set_default(
+        self: &Arc<Self>,
+        key: String,
+        value: Vec<u8>,
+    ) -> CommandResult<()> {
+        self.blocking(move |this| {
+            let mut saved = lock(&this.store.saved);
+            let mut next = CellSettings::clone(&this.current());
+            if !next.has_entry(&key) {
+                let oldest_ms = 0;
+                (next.set(&key, Some(value), &this.members.key, oldest_ms))
+                    .map_err(CommandError::failed)?;
+                this.store.save(&mut saved, &next)?;
+                this.store.publish(next);
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Offers the settings to all connected members. Returns the members that did not confirm.
     pub(crate) async fn spread(&self) -> CommandResult<Vec<MemberInfo>> {
         let mut others = self.members.require_peers()?.members();

@@ -1,11 +1,13 @@
 //! Decides what a token permits.
 //!
 //! The named tokens of the cell come from the settings. The two tokens of `cellfs url` are valid on
-//! this node only, and are stored in the state directory, readable only by the owner.
+//! this node only, and are stored in the state directory, readable only by the owner. An SSH key stands
+//! in for the token that it is attached to.
 
 mod address;
 pub mod commands;
 pub mod named;
+pub mod ssh_keys;
 
 use std::io;
 use std::path::Path;
@@ -38,6 +40,8 @@ pub(crate) struct AccessTokens {
     hashes: [TokenHash; 2],
     /// Rebuilt by the first request after the settings change.
     named: RwLock<TokenIndex>,
+    /// Signs the credentials of SSH sessions, which thus are valid in this process only.
+    session_key: [u8; 32],
 }
 
 pub(crate) fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
@@ -63,24 +67,25 @@ impl AccessTokens {
             && read.len() == 32
             && write.len() == 32
         {
-            return Ok(Self::new(read.to_owned(), write.to_owned()));
+            return Self::new(read.to_owned(), write.to_owned());
         }
         if path.exists() {
             tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
         }
-        let t = Self::new(generate_token()?, generate_token()?);
+        let t = Self::new(generate_token()?, generate_token()?)?;
         let text = format!("{}\n{}\n", t.read, t.write);
         durable::replace(path, text.as_bytes(), 0o600)?;
         Ok(t)
     }
 
-    fn new(read: String, write: String) -> Self {
-        Self {
+    fn new(read: String, write: String) -> io::Result<Self> {
+        Ok(Self {
             hashes: [hash_secret(&read), hash_secret(&write)],
             read,
             write,
             named: RwLock::default(),
-        }
+            session_key: random_bytes()?,
+        })
     }
 }
 
@@ -93,7 +98,10 @@ impl TokenService {
         let mut grant = match self.secrets.hashes {
             [read, _] if read == hash => own(AccessRights::Read),
             [_, write] if write == hash => own(AccessRights::Admin),
-            _ => self.authorize_named(&hash)?,
+            _ => match self.verify_credential(token) {
+                Some(fingerprint) => self.authorize_key(fingerprint)?,
+                None => self.authorize_named(&hash)?,
+            },
         };
         if self.members.is_read_only {
             grant.rights = AccessRights::Read;

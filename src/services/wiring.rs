@@ -24,6 +24,7 @@ use crate::network::peers::{NodeKey, PeerEvent, PeerNetwork};
 use crate::network::request::RequestTable;
 use crate::network::transfer::TransferService;
 use crate::services::approval::ApprovalService;
+use crate::services::checkout::CheckoutService;
 use crate::services::copies::keep::{KeepService, PeerContentFetcher, VolumeTransferStorage};
 use crate::services::copies::pass_trigger::PassTrigger;
 use crate::services::copies::placement::PlacementService;
@@ -115,6 +116,7 @@ pub(crate) struct Services {
     pub(crate) retention: Arc<RetentionService>,
     pub(crate) handover: Arc<HandoverService>,
     pub(crate) history: Arc<HistoryService>,
+    pub(crate) checkout: Arc<CheckoutService>,
     pub(crate) health: Arc<HealthService>,
     /// The volumes that the previous process has handed over, until they are opened.
     inherited_volumes: Mutex<BTreeSet<VolumeName>>,
@@ -186,7 +188,7 @@ impl Services {
                 members, volumes
             ] catalog, sync: Default::default());
             let inventory = service!(InventoryService [
-                options, settings, objects
+                settings, objects
             ] state: Default::default());
             let keep = service!(KeepService [
                 options, members, roles, volumes, objects, inventory, transfers, scans, passes,
@@ -283,9 +285,12 @@ impl Services {
             let history = service!(HistoryService [
                 options, members, volumes, objects, surveyor, holdings
             ]);
+            let checkout = service!(CheckoutService [
+                options, stop, members, volumes, events
+            ] failures: Default::default());
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, transfers, folders, jobs
+                clocks, availability, checkout, transfers, folders, jobs
             ] certificate: Default::default());
             Self {
                 options,
@@ -315,6 +320,7 @@ impl Services {
                 retention,
                 handover,
                 history,
+                checkout,
                 health,
                 inherited_volumes: Mutex::new(inputs.inherited_volumes),
                 runtime: Handle::current(),

@@ -117,11 +117,11 @@ impl Volume {
         self.pushes.check_replicable(&updates)?;
         let verdicts = self.call_worker(|reply| WorkerRequest::run(move |worker| {
             let _timer = OperationTimer::start(OperationLabel::Volume("push"));
-            // The client need not wait for the follow-up commit.
-            reply_to(&reply, worker.push_session().push(&updates, atomic));
+            let verdicts = worker.push_session().push(&updates, atomic);
             if let Err(error) = worker.promote_lfs_pointers() {
                 tracing::warn!(volume = %worker.volume.name(), %error, "cannot convert pushed git-lfs pointers to large files");
             }
+            reply_to(&reply, verdicts);
         }))??;
         // The pusher may look at the folder as soon as git returns.
         self.wait_for_invalidations();
@@ -144,14 +144,19 @@ impl Volume {
         verdict
     }
 
+    /// Returns the view, but never the one between a push and the conversion of its git-lfs pointers.
+    pub(crate) fn view_between_pushes(&self) -> View {
+        let view = self.run_on_worker(|worker| worker.volume.view());
+        // A worker that has stopped runs no push.
+        view.unwrap_or_else(|_| self.view())
+    }
+
     /// Returns the blobs of the git-lfs pointers that the folder shows in place of files.
     ///
     /// # Errors
     /// Fails if the store does.
     pub fn pointers_in_folder(&self) -> VolumeResult<Vec<Oid>> {
-        // A push answers before the worker has promoted its pointers.
-        self.run_on_worker(|_| ())?;
-        let files = self.pointer_files(&self.view())?;
+        let files = self.pointer_files(&self.view_between_pushes())?;
         Ok(files.into_iter().map(|(_, _, blob)| blob).collect())
     }
 

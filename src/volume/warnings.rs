@@ -40,6 +40,13 @@ impl VolumeWarnings {
         lock(&self.by_topic).contains_key(topic)
     }
 
+    /// Returns the warning of `topic`, prefixed with the volume's name.
+    #[must_use]
+    pub fn line(&self, topic: &str) -> Option<String> {
+        let text = lock(&self.by_topic).get(topic).cloned()?;
+        Some(format!("volume {}: {text}", self.volume))
+    }
+
     /// Returns the current warnings, each prefixed with the volume's name.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {

@@ -7,10 +7,17 @@ use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 27] = [
+pub const KEYS: [&str; 34] = [
     "join",
     "join-timeout",
     "token",
+    "secret",
+    "secret-file",
+    "checkout",
+    "ssh-listen",
+    "ssh-socket",
+    "ssh-key",
+    "ssh-key-file",
     "volume",
     "state",
     "listen",
@@ -105,8 +112,8 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
     }
     match (key, &*value) {
         (
-            "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve" | "rebalance-rate"
-            | "upload-rate" | "download-rate",
+            "secret" | "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve"
+            | "rebalance-rate" | "upload-rate" | "download-rate",
             toml::Value::Integer(n),
         ) => *value = n.to_string().into(),
         ("keep" | "log-format", toml::Value::String(word)) => {
@@ -117,11 +124,11 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether the settings include a token or a ticket.
+/// Returns whether the settings include a secret, a token or a ticket.
 fn holds_secret(source: &ConfigLayer) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
     let join = source.join.clone().map(Vec::from).unwrap_or_default();
-    source.token.is_some() || join.iter().any(|it| is_ticket(it))
+    source.token.is_some() || source.secret.is_some() || join.iter().any(|it| is_ticket(it))
 }
 
 #[cfg(test)]

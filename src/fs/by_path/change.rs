@@ -19,7 +19,7 @@ pub(super) const USER_XATTRS: &[u8] = b"user.";
 /// The longest name of an extended attribute that Linux can read.
 const XATTR_NAME_BYTES_MAX: usize = 255;
 /// The permissions and the sticky bit. A client cannot make a program run as its owner.
-const CLIENT_MODE_BITS: u32 = 0o1777;
+pub const CLIENT_MODE_BITS: u32 = 0o1777;
 
 /// A change of one path. Missing parent directories are created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +39,10 @@ pub enum PathEdit {
     Write(WriteAttributes),
     /// Creates a directory, unless it exists. The attributes apply in either case.
     MakeDirectory(WriteAttributes),
+    /// Creates a symbolic link with this target, unless the path exists.
+    MakeLink(Vec<u8>),
+    /// Changes the attributes of a file or directory that exists.
+    SetAttributes(WriteAttributes),
     /// Deletes a file, or a directory that is empty unless `is_recursive`.
     Delete {
         /// Delete everything below a directory too.

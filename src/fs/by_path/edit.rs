@@ -1,4 +1,4 @@
-//! Turns a batch of writes, new directories, deletions, moves and copies into one commit.
+//! Turns a batch of writes, new directories and links, attributes, deletions, moves and copies into one commit.
 //!
 //! Invariants: conditions are evaluated on the volume's worker, against the view that the commit
 //! builds on, so two conditional writes to one node cannot both succeed. Every change of a batch sees
@@ -12,6 +12,7 @@ use super::{PathRefusal, PathResult, TREE_ENTRIES_MAX, is_reserved};
 use crate::base::clock;
 use crate::base::commit_time::CommitTimes;
 use crate::base::id::{FileId, Oid};
+use crate::base::limit::SYMLINK_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::fs::xattr::CAPABILITY;
@@ -96,6 +97,10 @@ pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcom
     });
     let (created, view) = done??;
     Ok(EditOutcome { created, view })
+}
+
+fn has_other_names(entry: &VisibleEntry) -> bool {
+    entry.links > 0 || !entry.link_records.is_empty()
 }
 
 /// A directory, with the attributes that new entries inherit.
@@ -183,7 +188,15 @@ impl EditPlanner<'_> {
             }
             return Ok((self.is_empty_volume, "Create the volume".to_owned()));
         }
-        let creates = matches!(change.edit, PathEdit::Write(_) | PathEdit::MakeDirectory(_));
+        if let (true, PathEdit::SetAttributes(attributes)) = (path.is_root(), &change.edit) {
+            let root = self.describe_root()?;
+            self.set_attributes(path, (&root.dirs, &root.xattrs), attributes)?;
+            return Ok((false, "Change attributes".to_owned()));
+        }
+        let creates = matches!(
+            change.edit,
+            PathEdit::Write(_) | PathEdit::MakeDirectory(_) | PathEdit::MakeLink(_)
+        );
         let target = self.locate(path, creates)?;
         let source = target.as_ref().and_then(|it| it.entry.clone());
         let IntentContext { src, state } = self.context;
@@ -213,6 +226,25 @@ impl EditPlanner<'_> {
                 };
                 self.set_attributes(path, (&dir.dirs, &dir.xattrs), attributes)?;
                 Ok((is_created, "Create a directory".to_owned()))
+            }
+            PathEdit::MakeLink(text) => {
+                self.create_link((path, &target), text)?;
+                Ok((true, format!("Link {}", target.name)))
+            }
+            PathEdit::SetAttributes(attributes) => {
+                let entry = source.ok_or_else(missing)?;
+                if self.is_confined && has_other_names(&entry) {
+                    let why = "the file has other names, which the token may not cover".to_owned();
+                    return Err(PathRefusal::InvalidAttributes(path.clone(), why).into());
+                }
+                let is_directory = entry.kind == FileKind::Dir;
+                let ids = if is_directory {
+                    entry.dirs.clone()
+                } else {
+                    vec![entry.id()]
+                };
+                self.set_attributes(path, (&ids, &entry.xattrs), attributes)?;
+                Ok((false, "Change attributes".to_owned()))
             }
             PathEdit::Delete { is_recursive } => {
                 self.delete(path, source.ok_or_else(missing)?, *is_recursive)?;
@@ -251,19 +283,23 @@ impl EditPlanner<'_> {
         Ok(visible::lookup(src, state, dirs, name)?)
     }
 
+    fn describe_root(&self) -> PathResult<ParentAttributes> {
+        let root = visible::root_fields(self.context.src, self.context.state)?;
+        let xattrs = root.xattrs.into_iter();
+        Ok(ParentAttributes {
+            dirs: vec![FileId::ROOT],
+            owner: (root.uid.map(|it| it.value), root.gid.map(|it| it.value)),
+            mode: root.mode.map_or(0, |it| it.value),
+            xattrs: xattrs.filter_map(|(k, v)| Some((k, v.value?))).collect(),
+        })
+    }
+
     /// Finds the parent of a path. Returns `None` if the parent is missing, unless `creates`.
     fn locate(&mut self, path: &VolumePath, creates: bool) -> PathResult<Option<EditTarget>> {
         let mut names = path.names();
         let name = names.pop().filter(|_| !is_reserved(path));
         let name = name.ok_or_else(|| PathRefusal::Reserved(path.clone()))?;
-        let root = visible::root_fields(self.context.src, self.context.state)?;
-        let xattrs = root.xattrs.into_iter();
-        let mut parent = ParentAttributes {
-            dirs: vec![FileId::ROOT],
-            owner: (root.uid.map(|it| it.value), root.gid.map(|it| it.value)),
-            mode: root.mode.map_or(0, |it| it.value),
-            xattrs: xattrs.filter_map(|(k, v)| Some((k, v.value?))).collect(),
-        };
+        let mut parent = self.describe_root()?;
         for (depth, step) in names.iter().enumerate() {
             parent = match self.lookup(&parent.dirs, step)? {
                 Some(entry) if entry.kind == FileKind::Dir => entry.into(),
@@ -360,6 +396,29 @@ impl EditPlanner<'_> {
         planned
     }
 
+    fn create_link(
+        &mut self,
+        (path, target): (&VolumePath, &EditTarget),
+        text: &[u8],
+    ) -> PathResult<()> {
+        let refuse =
+            |why: &str| Err(PathRefusal::InvalidAttributes(path.clone(), why.to_owned()).into());
+        if target.entry.is_some() {
+            return Err(PathRefusal::Exists(path.clone()).into());
+        }
+        // Programs that read the path through a folder would follow the link to other files.
+        if self.is_confined {
+            return refuse("a token for a path cannot make symbolic links");
+        }
+        if !(1..=SYMLINK_BYTES_MAX).contains(&text.len()) || text.contains(&0) {
+            return refuse("the target of a link has 1 to 4095 bytes, and no zero byte");
+        }
+        let blob = self.stage.put(ObjectKind::Blob, text.to_vec());
+        let content = (FileKind::Symlink, blob.map_err(VolumeError::from)?);
+        self.create((&target.parent, &target.name), content, 0o777);
+        Ok(())
+    }
+
     /// Writes a file, and returns its id and its extended attributes. `mode` applies to a new file.
     fn write(
         &mut self,
@@ -373,8 +432,7 @@ impl EditPlanner<'_> {
                 return Err(PathRefusal::IsDirectory(path.clone()).into());
             }
             let are_files = [old.kind, content.0].map(FileKind::posix_kind) == [FileKind::File; 2];
-            let has_other_names = old.links > 0 || !old.link_records.is_empty();
-            if are_files && !(self.is_confined && has_other_names) {
+            if are_files && !(self.is_confined && has_other_names(old)) {
                 return Ok((self.overwrite(old, content)?, old.xattrs.clone()));
             }
             self.changes.extend(intent::delete(self.context, old)?);

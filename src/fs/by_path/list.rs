@@ -87,6 +87,7 @@ impl PathReader {
                 page.entries.push(PageEntry {
                     name: relative,
                     description: self.describe(&entry)?,
+                    mode: entry.mode,
                 });
             }
         }

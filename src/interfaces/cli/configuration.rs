@@ -1,5 +1,6 @@
 //! The flags of `mount` and `serve`, and how they combine with the environment and the file.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -8,6 +9,7 @@ use super::args::StateArgs;
 use crate::base::config::{
     ConfigError, ConfigLayer, KeepPolicy, LogFormat, NodeOptions, OneOrMany,
 };
+use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
 
 #[derive(Debug, Args)]
@@ -24,6 +26,9 @@ pub(super) struct NodeArgs {
     #[arg(long, env = "CELLFS_READ_ONLY", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
+    /// Keep each volume as plain read-only files in DIR/VOLUME; needs no FUSE [default: none]
+    #[arg(long, value_name = "DIR", env = "CELLFS_CHECKOUT")]
+    checkout: Option<OsString>,
     /// Run in the foreground
     #[arg(short, long)]
     pub(super) foreground: bool,
@@ -38,6 +43,8 @@ pub(super) struct NodeArgs {
     pub(super) joining: JoinArgs,
     #[command(flatten)]
     pub(super) network: NetworkArgs,
+    #[command(flatten)]
+    ssh: SshArgs,
     #[command(flatten)]
     large_files: LargeFileArgs,
     #[command(flatten)]
@@ -62,6 +69,18 @@ pub(super) struct JoinArgs {
     /// Token for --join HOST
     #[arg(long, env = "CELLFS_TOKEN", hide_env_values = true)]
     token: Option<String>,
+    /// Shared secret of at least 20 characters; nodes with the same secret form one cell
+    #[arg(
+        long,
+        value_name = "TEXT",
+        env = "CELLFS_SECRET",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
+    pub(super) secret: Option<String>,
+    /// File with the shared secret
+    #[arg(long, value_name = "FILE", env = "CELLFS_SECRET_FILE")]
+    secret_file: Option<PathBuf>,
     /// Confirm this pairing code without asking
     #[arg(long, value_name = "CODE")]
     pub(super) yes: Option<String>,
@@ -99,9 +118,32 @@ pub(super) struct NetworkArgs {
     #[arg(long, env = "CELLFS_LIMIT_LOCAL", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     limit_local: Option<bool>,
-    /// Shell command that gets each push and HTTP write as JSON and may refuse it
+    /// Shell command that gets each push, HTTP write and SFTP write as JSON and may refuse it
     #[arg(long, value_name = "CMD", env = "CELLFS_BEFORE_ACCEPT")]
     pub(super) before_accept: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "SSH")]
+struct SshArgs {
+    /// Address of the SSH server for git and SFTP, for example :22 [default: none]
+    #[arg(long, value_name = "ADDR:PORT", env = "CELLFS_SSH_LISTEN")]
+    ssh_listen: Option<String>,
+    /// Socket for the forced command of the host's own SSH server [default: none]
+    #[arg(long, value_name = "FILE", env = "CELLFS_SSH_SOCKET")]
+    ssh_socket: Option<PathBuf>,
+    /// Public key with all rights on this node; may be repeated
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "CELLFS_SSH_KEY",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
+    ssh_key: Vec<String>,
+    /// File with such keys, one on each line
+    #[arg(long, value_name = "FILE", env = "CELLFS_SSH_KEY_FILE")]
+    ssh_key_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -191,6 +233,13 @@ impl NodeArgs {
             join: list(&self.joining.join),
             join_timeout: self.joining.join_timeout.clone(),
             token: self.joining.token.clone(),
+            secret: self.joining.secret.clone().map(SecretText),
+            secret_file: self.joining.secret_file.clone(),
+            checkout: self.checkout.clone().map(PathBuf::from),
+            ssh_listen: self.ssh.ssh_listen.clone(),
+            ssh_socket: self.ssh.ssh_socket.clone(),
+            ssh_key: list(&self.ssh.ssh_key),
+            ssh_key_file: self.ssh.ssh_key_file.clone(),
             volume: self.volume.clone(),
             state: self.state.state.clone(),
             listen: self.network.listen.clone(),

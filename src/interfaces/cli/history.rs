@@ -14,6 +14,7 @@ use super::output::{
 use super::paths::quoted;
 use super::volume_paths::{resolve_path, resolve_target};
 use crate::base::commit_time::CLOCK_WARNING_PREFIX;
+use crate::base::git_program::install_hint;
 use crate::base::readable::format_count;
 use crate::base::{calendar, clock};
 use crate::control::client::ControlClient;
@@ -152,7 +153,7 @@ fn print_diff(dir: &Path) -> CommandResult<()> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|e| {
-            CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
+            CommandError::failed(format!("git cannot be run: {e}")).hint(install_hint())
         })?;
     let printed = child.stdout.take().map_or(Ok(()), print_all);
     let status = child.wait()?;

@@ -1,6 +1,7 @@
 //! `cellfs hook`: the programs that git runs for a push or a merge, and the node's helper for inotify events.
 
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 
@@ -8,6 +9,7 @@ use crate::base::event_helper;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::git::hook;
 use crate::services::mirrors::drivers;
+use crate::services::volumes::git_setup::HOOK_NAMES;
 
 #[derive(Debug, Args)]
 pub(super) struct HookArgs {
@@ -29,6 +31,13 @@ enum HookName {
     Merge,
     /// Started by a node, not by git: raises inotify events for remote changes
     RaiseEvents,
+}
+
+/// Returns the command line that is meant if git has run the program under the name of a hook.
+pub(super) fn command_line(words: &[OsString]) -> Option<Vec<OsString>> {
+    let name = Path::new(words.first()?).file_name()?;
+    let name = HOOK_NAMES.into_iter().find(|it| name == *it)?;
+    Some(["cellfs", "hook", name].map(OsString::from).into())
 }
 
 pub(super) fn run(args: &HookArgs) -> CommandResult<()> {

@@ -18,6 +18,7 @@ use crate::services::handover::leave::LAST_MEMBER;
 use crate::services::handover::reports::HandoverProgress;
 use crate::services::health::commands::StatusCommand;
 use crate::services::members::commands::MembersCommand;
+use crate::services::members::secret::HasSecretCommand;
 
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -117,6 +118,13 @@ pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
         require_yes("Forget the node anyway?", "the node is still a member")?;
     }
     let member = state.call(&ForgetCommand { node })?;
+    // A node of an earlier release does not know the question.
+    if state.call(&HasSecretCommand).unwrap_or(false) {
+        print_note(
+            "Warning: whoever holds the cell's secret can join again as a new node. To prevent that: \
+             cellfs secret replace",
+        );
+    }
     print_line(format!("forgot {} ({})", member.node, member.name))
 }
 

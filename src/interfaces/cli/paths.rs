@@ -29,11 +29,6 @@ pub(super) fn quoted(path: &Path) -> String {
     }
 }
 
-/// Returns the hint that names the log of the background node with this state directory.
-pub(super) fn log_hint(state: &Path) -> String {
-    format!("its log is {}/log", state.display())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::args::OutputArgs;
 use super::output::{print_json, print_line};
-use super::paths::log_hint;
+use crate::base::container::log_hint;
 use crate::base::readable::format_count;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};

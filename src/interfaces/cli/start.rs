@@ -13,10 +13,11 @@ use clap::Args;
 
 use super::configuration::NodeArgs;
 use super::output::{or_text, print_note, print_raw};
-use super::paths::{lexical, log_hint};
+use super::paths::lexical;
 use super::startup_screen::{StartupScreen, print_ready_info};
 use super::{logging, mount_point};
 use crate::base::config::NodeOptions;
+use crate::base::container::{self, log_hint};
 use crate::base::pasted;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -136,7 +137,7 @@ fn start(
         return attach_to_running(client, options, names_volume, args.foreground);
     }
     if !args.foreground {
-        let Err(failure) = spawn_background(&options, process) else {
+        let Err(failure) = spawn_background(&options, args, process) else {
             return Ok(());
         };
         // Another command may have started a node on the same state at the same moment.
@@ -147,7 +148,7 @@ fn start(
         return attach_to_running(rival.ok_or(failure)?, options, names_volume, false);
     }
     logging::start(&options)?;
-    let screen = Arc::new(StartupScreen::new());
+    let screen = Arc::new(StartupScreen::for_foreground_node());
     let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
     run(options, readiness, process)
 }
@@ -291,7 +292,11 @@ fn leave_working_dir() -> CommandResult<()> {
 }
 
 /// Spawns the node as a child process and waits for readiness.
-fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
+fn spawn_background(
+    options: &NodeOptions,
+    args: &NodeArgs,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
     let log = log_file(&options.state)?;
     let cannot = |e: io::Error| CommandError::failed(format!("the node cannot be started: {e}"));
     let (mut watch, line) = StartupWatcher::pair().map_err(cannot)?;
@@ -299,6 +304,9 @@ fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> Comma
     // Pass secrets through the environment, because every local user can read arguments.
     if let Some(token) = &options.token {
         command.env("CELLFS_TOKEN", token);
+    }
+    if let Some(secret) = &args.joining.secret {
+        command.env("CELLFS_SECRET", secret);
     }
     if !options.join.is_empty() {
         command.env("CELLFS_JOIN", options.join.join(","));
@@ -326,9 +334,9 @@ fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> Comma
     Err(early_exit_error(&mut child).hint(log_hint(&options.state)))
 }
 
-/// Returns the child's arguments, without tokens and tickets.
+/// Returns the child's arguments, without secrets, tokens and tickets.
 fn child_args(args: &[OsString]) -> Vec<OsString> {
-    const SECRET: [&str; 2] = ["--token", "--join"];
+    const SECRET: [&str; 3] = ["--token", "--join", "--secret"];
     let mut copy: Vec<OsString> = Vec::new();
     let mut words = args.iter();
     while let Some(word) = words.next() {
@@ -370,7 +378,7 @@ fn wait_for_exit(child: &mut Child) -> Option<ExitStatus> {
 fn log_file(state: &Path) -> CommandResult<File> {
     let cannot = |e: io::Error| {
         CommandError::failed(format!("state {} cannot be used: {e}", state.display()))
-            .hint("choose a directory that you may write: --state DIR")
+            .hint(container::state_hint())
     };
     DirBuilder::new()
         .recursive(true)

@@ -22,6 +22,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(34);
 /// Shows startup events to the user. Draws progress only on a terminal.
 #[derive(Debug)]
 pub(super) struct StartupScreen {
+    /// Whether the output goes to a log, which other people may read and which is kept for long.
+    is_logged: bool,
     begin: Instant,
     drawn: Mutex<Option<Instant>>,
     meter: Mutex<RateMeter>,
@@ -53,9 +55,17 @@ impl RateMeter {
 impl StartupScreen {
     pub(super) fn new() -> Self {
         Self {
+            is_logged: false,
             begin: Instant::now(),
             drawn: Mutex::new(None),
             meter: Mutex::default(),
+        }
+    }
+
+    pub(super) fn for_foreground_node() -> Self {
+        Self {
+            is_logged: !io::stdout().is_terminal(),
+            ..Self::new()
         }
     }
 
@@ -98,6 +108,12 @@ impl StartupListener for StartupScreen {
         self.clear();
         match event {
             StartupEvent::Note { text } => print_note(text),
+            StartupEvent::Ready(ready) if self.is_logged => {
+                print_note(
+                    "this output is no terminal, so it has no ticket and no token; `cellfs invite` and `cellfs url` print them",
+                );
+                _ = print_ready_info(&remove_secrets(ready));
+            }
             StartupEvent::Ready(ready) => _ = print_ready_info(ready),
             // The command prints a failure on exit.
             _ => {}
@@ -116,6 +132,18 @@ impl StartupListener for StartupScreen {
              there with: cellfs admit CODE",
         );
         Some(confirm("The same code there?"))
+    }
+}
+
+fn remove_secrets(ready: &ReadyInfo) -> ReadyInfo {
+    let remove_credentials = |url: &str| {
+        let (scheme, rest) = url.split_once("://")?;
+        Some(format!("{scheme}://{}", rest.rsplit('@').next()?))
+    };
+    ReadyInfo {
+        join: None,
+        url: ready.url.as_deref().and_then(remove_credentials),
+        ..ready.clone()
     }
 }
 

@@ -9,7 +9,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::StateArgs;
 use super::mount_point::{canonical_mount_point, detach_dead_mount, is_cellfs_mount, is_dead};
-use super::paths::{log_hint, quoted};
+use super::paths::quoted;
+use crate::base::container::log_hint;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;

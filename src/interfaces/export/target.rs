@@ -20,8 +20,8 @@ use rustix::io::Errno;
 use super::plan::ItemAttributes;
 use super::{ExportRemark, ExportReport};
 use crate::base::clock;
+use crate::base::directory_trail::{OpenDirectoryTrail, open_directory};
 use crate::base::limit::PATH_BYTES_MAX;
-use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 
@@ -72,38 +72,6 @@ pub(super) fn check_destination(given: &Path, state: &Path) -> CommandResult<Pat
         }
     }
     Ok(dir)
-}
-
-fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(rustix::fs::openat(parent, name, flags, Mode::empty())?)
-}
-
-/// Keeps the directories along the last path open.
-#[derive(Default)]
-struct OpenDirectoryTrail(Vec<(EntryName, OwnedFd)>);
-
-impl OpenDirectoryTrail {
-    /// Returns the directory that holds `path`, and the name in that directory.
-    fn locate<'a>(
-        &'a mut self,
-        root: &'a OwnedFd,
-        path: &VolumePath,
-    ) -> io::Result<(BorrowedFd<'a>, Vec<u8>)> {
-        let mut dirs = path.names();
-        let Some(name) = dirs.pop() else {
-            return Ok((root.as_fd(), b".".to_vec()));
-        };
-        let shared = self.0.iter().zip(&dirs).take_while(|(a, b)| a.0 == **b);
-        self.0.truncate(shared.count());
-        for dir in dirs.split_off(self.0.len()) {
-            let parent = self.0.last().map_or(root, |it| &it.1);
-            let opened = open_directory(parent.as_fd(), dir.as_bytes())?;
-            self.0.push((dir, opened));
-        }
-        let parent = self.0.last().map_or(root, |it| &it.1);
-        Ok((parent.as_fd(), name.as_bytes().to_vec()))
-    }
 }
 
 /// The directory that an export fills.

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::backing::HandedBacking;
 use super::notify::KernelInvalidator;
 use super::{FuseAdapter, SharedMountState, resume};
+use crate::base::container;
 use crate::base::dead_mount;
 use crate::base::mount_options::MountOptions;
 use crate::base::{mount_table, sys};
@@ -116,7 +117,10 @@ impl FuseMount {
     ) -> CommandResult<Self> {
         if !Path::new("/dev/fuse").exists() {
             let error = CommandError::failed("this machine has no FUSE: /dev/fuse does not exist");
-            return Err(error.hint("load the module: modprobe fuse"));
+            return Err(error.hint(match container::is_inside() {
+                true => CONTAINER_HINT,
+                false => "load the module: modprobe fuse",
+            }));
         }
         let refused = |e: io::Error| refused(dir, &e);
         let source = format!("{}{}", mount_table::SOURCE_PREFIX, volume.name());
@@ -281,9 +285,18 @@ impl FuseMount {
     }
 }
 
+const CONTAINER_HINT: &str = "start the container with --device /dev/fuse --cap-add SYS_ADMIN, and under \
+    AppArmor with --security-opt apparmor=unconfined; or do without a mount: cellfs serve --checkout DIR";
+
 fn refused(dir: &Path, e: &io::Error) -> CommandError {
     CommandError::failed(format!("cannot mount on {}: {e}", dir.display()))
-        .hint("ordinary users need fusermount3: apt-get install fuse3")
+        .hint(match (rustix::process::geteuid().is_root(), container::is_inside()) {
+            (true, true) => CONTAINER_HINT,
+            (true, false) => "mounting needs the capability CAP_SYS_ADMIN and access to /dev/fuse",
+            (false, true) => "ordinary users need fusermount3, from the package fuse3. A container \
+                also needs --device /dev/fuse --cap-add SYS_ADMIN; without them, use: cellfs serve --checkout DIR",
+            (false, false) => "ordinary users need fusermount3: apt-get install fuse3",
+        })
 }
 
 fn mount_owner() -> CallerCredentials {

@@ -5,11 +5,14 @@
 
 use std::io::{self, Read, Write};
 
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
 /// Maximum size of a pkt-line, including the length prefix.
 const PKT_BYTES_MAX: usize = 65_520;
 
 /// The packet that ends a section.
-pub(super) const FLUSH: &[u8] = b"0000";
+pub(crate) const FLUSH: &[u8] = b"0000";
 
 /// The result of peeking at the first pkt-line of a buffer.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,7 +44,7 @@ pub(super) fn starts_with_delimiter(bytes: &[u8]) -> bool {
 }
 
 /// Encodes a short text as one pkt-line.
-pub(super) fn line(text: &str) -> String {
+pub(crate) fn line(text: &str) -> String {
     format!("{:04x}{text}", text.len() + 4)
 }
 
@@ -52,7 +55,7 @@ fn length(head: &[u8]) -> Option<usize> {
 }
 
 /// Builds the error for input that violates git's protocol.
-pub(super) fn invalid(what: &'static str) -> io::Error {
+pub(crate) fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -71,8 +74,43 @@ pub(super) fn read_section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
     }
 }
 
+/// A whole pkt-line, with its length.
+#[derive(Debug)]
+pub(crate) struct PktLine(pub(crate) Bytes);
+
+impl PktLine {
+    /// Reads one line. Returns `None` if the input ends before the line begins.
+    pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Self>> {
+        let mut line = vec![0; 4];
+        if from.read(&mut line[..1]).await? == 0 {
+            return Ok(None);
+        }
+        from.read_exact(&mut line[1..]).await?;
+        let length = length(&line).filter(|n| *n != 3);
+        line.resize(length.ok_or_else(|| invalid("not a pkt-line"))?.max(4), 0);
+        from.read_exact(&mut line[4..]).await?;
+        Ok(Some(Self(line.into())))
+    }
+
+    /// Reads a line that the protocol requires.
+    pub(crate) async fn require(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let line = Self::read(from).await?;
+        line.ok_or_else(|| invalid("the input ends in the middle of a request"))
+    }
+
+    pub(crate) fn is_flush(&self) -> bool {
+        self.0 == FLUSH
+    }
+
+    /// Returns the payload without its line end.
+    pub(crate) fn text(&self) -> &[u8] {
+        let payload = &self.0[4..];
+        payload.strip_suffix(b"\n").unwrap_or(payload)
+    }
+}
+
 /// Writes a data pkt-line.
-pub(super) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
+pub(crate) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
     let n = data.len() + 4;
     if n > PKT_BYTES_MAX {
         return Err(io::Error::other("too long for a pkt-line"));

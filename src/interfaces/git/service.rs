@@ -1,6 +1,7 @@
 //! The routes of smart HTTP: `info/refs`, `git-upload-pack`, `git-receive-pack` and
 //! `git-upload-archive`.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 use std::process::Command;
@@ -20,6 +21,7 @@ use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
 use super::{GitGateway, GitRefusal, PushAdmission, hook, pkt, push_refs};
 use crate::base::access::AccessRights;
+use crate::base::git_program::require_git;
 use crate::base::id::VolumeName;
 use crate::interfaces::http::{
     ResponseBody, request_token, set_header, stream, text, unauthorized, with_allow,
@@ -85,6 +87,8 @@ pub(super) async fn serve(gateway: &GitGateway, request: Request<Incoming>) -> G
     let route = parse_route(&head.method, head.uri.path(), query)?;
     let call = GitCall::authorize(gateway, route, &head)?;
     if call.route.is_info_refs {
+        let unavailable = |why| error_response(StatusCode::NOT_IMPLEMENTED, format!("{why}\n"));
+        require_git().map_err(unavailable)?;
         return call.info_refs().await;
     }
     let kind = call.media_type("request");
@@ -255,7 +259,6 @@ impl<'a> GitCall<'a> {
         };
         let session = gateway.sessions.begin(push).map_err(git_failed)?;
         git.env(hook::ENV_DIR, &gateway.hook_dir);
-        git.env(git_setup::ENV_PROGRAM, &gateway.hook_program);
         git.env(hook::ENV_PUSH, &session.key);
         let output = child::start(git, Some(input), permit, Some(session)).map_err(git_failed)?;
         let notice = ClientNotice::for_push();
@@ -303,7 +306,9 @@ impl<'a> GitCall<'a> {
     /// Returns the git command that serves the request from `repo`.
     fn git(&self, repo: &Path) -> Command {
         let mut git = git_setup::git();
-        git.arg(self.route.service.name());
+        let mut hooks = OsString::from("core.hooksPath=");
+        hooks.push(&self.gateway.hook_dir);
+        git.arg("-c").arg(hooks).arg(self.route.service.name());
         // upload-archive has one version, which needs a single request.
         if self.route.service != GitService::UploadArchive {
             git.arg("--stateless-rpc");

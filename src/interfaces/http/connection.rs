@@ -66,6 +66,18 @@ pub(super) async fn serve(
     }
 }
 
+/// Serves a connection that another gateway of this process has made, and whose client is protected.
+pub(crate) async fn serve_in_process(stream: tokio::io::DuplexStream, site: Arc<HttpSite>) {
+    let (addr, secure) = (SocketAddr::from(([0, 0, 0, 0], 0)), true);
+    http(
+        stream,
+        HttpPeer { addr, secure },
+        site,
+        CancellationToken::new(),
+    )
+    .await;
+}
+
 /// Returns the settings of a server, which bound the time and size of a request's head.
 pub(crate) fn server_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();

@@ -29,7 +29,7 @@ use super::streams::{RecvStream, SendStream};
 use super::ticket::{ADDRS_MAX, TokenName};
 use super::transport::{CloseReason, QuicConnection};
 use super::wire::{read_frame, write_frame};
-use super::{cell, proxy};
+use super::{cell, proxy, secret};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
@@ -71,6 +71,7 @@ pub(super) async fn serve_join(
         JoinMethod::Signed { name, signature } => {
             proxy::redeem_signed(&core, &conn, &request, name, signature).await
         }
+        JoinMethod::Secret { signature } => secret::redeem(&core, &conn, &request, signature).await,
         JoinMethod::Code => {
             match by_code(&core, &conn, &request, addr, &mut send, recv, slot).await {
                 Some(answer) => answer,

@@ -112,7 +112,7 @@ impl CellMembership {
         }
     }
 
-    /// The cell's id: the founder's public key.
+    /// The cell's id: the public key of its founder, or of its first secret.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.log.cell()
@@ -134,7 +134,7 @@ impl CellMembership {
         }
     }
 
-    fn read(key: &NodeKey, state_dir: &Path) -> Result<Option<Self>, PeersError> {
+    pub(super) fn read(key: &NodeKey, state_dir: &Path) -> Result<Option<Self>, PeersError> {
         let paths = CellPaths::new(state_dir);
         let Some(stored) = read_checked::<StoredLog>(&paths.log())? else {
             return Ok(None);

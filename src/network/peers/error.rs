@@ -95,6 +95,11 @@ pub enum PeerRefusal {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeersError {
+    /// The cell does not take the secret.
+    #[error(
+        "the cell does not accept this secret; use the one that `cellfs secret replace` printed last"
+    )]
+    WrongSecret,
     /// A file of the state directory could not be read or written.
     #[error("could not {what} {path}: {source}")]
     File {

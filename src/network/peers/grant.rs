@@ -46,6 +46,11 @@ pub(crate) enum JoinMethod {
         /// The signature of [`session_challenge`] by [`InviteToken::signing_key`].
         signature: Vec<u8>,
     },
+    /// The joiner has an issued secret. Earlier releases refuse this variant as malformed.
+    Secret {
+        /// The signature of [`session_challenge`] by the secret's key.
+        signature: Vec<u8>,
+    },
 }
 
 /// The joiner's request.

@@ -249,6 +249,12 @@ pub(crate) fn check_membership(
     if hello.chain.len() > CHAIN_MAX + 1 {
         return Err(PeerRefusal::NotMember);
     }
+    // The holder of a replaced secret could otherwise show a `Forget` of the node that replaced it.
+    let is_certificate =
+        |it: &SignedStatement| it.body().is_some_and(|it| it.certificate().is_some());
+    if !hello.chain.iter().all(is_certificate) {
+        return Err(PeerRefusal::NotMember);
+    }
     match log.status_with(node, &hello.chain) {
         Some(MemberStatus::Member { .. }) => Ok(()),
         Some(MemberStatus::Forgotten { .. }) => Err(PeerRefusal::Forgotten),

@@ -1,4 +1,4 @@
-//! The joiner's side: turns a ticket, token or pairing code into a stored membership.
+//! The joiner's side: turns a ticket, token, secret or pairing code into a stored membership.
 //!
 //! Invariant: nothing is stored until the remote side has proved the token, or a user has compared
 //! the code, and the received log has a certificate chain from the cell's key to the joiner.
@@ -19,6 +19,7 @@ use super::grant::{
     issuer_proof, joiner_proof, session_challenge,
 };
 use super::hello::{self, HandshakeError};
+use super::key::NodeKey;
 use super::membership_log::MembershipLog;
 use super::nodeinfo::fetch_node_info;
 use super::pending::{self, PENDING_TIME};
@@ -77,6 +78,33 @@ impl CellMembership {
         let node = discover_node(config, host).await?;
         let client = JoinClient::open(config).await?;
         let outcome = client.by_token(&node, &token, None).await;
+        client.finish(outcome).await
+    }
+
+    /// Joins the cell `cell` at `host:port` with the key of an issued secret.
+    ///
+    /// # Errors
+    /// As [`Self::join_with_ticket`].
+    pub async fn join_with_secret(
+        config: &PeerConfig,
+        host: &str,
+        (cell, key): (NodeId, &NodeKey),
+    ) -> Result<Self, PeersError> {
+        Self::ensure_not_member(&config.key, &config.state_dir)?;
+        let node = discover_node(config, host).await?;
+        let client = JoinClient::open(config).await?;
+        let prove = |exporter: &[u8; 32]| {
+            let challenge = session_challenge(exporter, config.key.node(), node.node);
+            let signature = key.sign(&challenge).to_vec();
+            (
+                JoinMethod::Secret { signature },
+                super::secret::answer_key(key),
+            )
+        };
+        let outcome = match client.exchange_proofs(&node, Some(cell), prove).await {
+            Err(PeersError::Refused(PeerRefusal::TokenWrong)) => Err(PeersError::WrongSecret),
+            outcome => outcome,
+        };
         client.finish(outcome).await
     }
 
@@ -238,23 +266,35 @@ impl<'a> JoinClient<'a> {
         cell: Option<NodeId>,
         kind: TokenProof,
     ) -> JoinOutcome {
+        let (me, name) = (self.config.key.node(), token.public());
+        let prove = |exporter: &[u8; 32]| match kind {
+            TokenProof::ForIssuer => {
+                let proof = joiner_proof(token, exporter, me, to.node);
+                (JoinMethod::Token { name, proof, cell }, token.proof_key())
+            }
+            TokenProof::ForAnyMember => {
+                let challenge = session_challenge(exporter, me, to.node);
+                let signature = token.signing_key().sign(&challenge).to_vec();
+                (JoinMethod::Signed { name, signature }, token.answer_key())
+            }
+        };
+        self.exchange_proofs(to, cell, prove).await
+    }
+
+    /// Sends the joiner's proof and checks the member's. `prove` gets the secret of the session, and
+    /// returns the joiner's proof and the key of the member's.
+    async fn exchange_proofs(
+        &self,
+        to: &NodeAddr,
+        cell: Option<NodeId>,
+        prove: impl FnOnce(&[u8; 32]) -> (JoinMethod, [u8; 32]),
+    ) -> JoinOutcome {
         let (conn, from) = self.dial(to).await?;
         let me = self.config.key.node();
         let exporter = conn
             .exporter(EXPORTER_LABEL)
             .map_err(|why| unreachable(to, why))?;
-        let name = token.public();
-        let (method, answer_key) = match kind {
-            TokenProof::ForIssuer => {
-                let proof = joiner_proof(token, &exporter, me, to.node);
-                (JoinMethod::Token { name, proof, cell }, token.proof_key())
-            }
-            TokenProof::ForAnyMember => {
-                let challenge = session_challenge(&exporter, me, to.node);
-                let signature = token.signing_key().sign(&challenge).to_vec();
-                (JoinMethod::Signed { name, signature }, token.answer_key())
-            }
-        };
+        let (method, answer_key) = prove(&exporter);
         let (answer, ..): (JoinResponse, _, _) =
             self.ask((&conn, to), method, RESPONSE_BYTES_MAX).await?;
         conn.close(CloseReason::Done);

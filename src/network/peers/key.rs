@@ -88,6 +88,12 @@ impl NodeKey {
         self.0.sign(message).to_bytes()
     }
 
+    /// Returns the seed of another key, for the purpose `context`. The result reveals nothing of this key.
+    #[must_use]
+    pub fn derive_seed(&self, context: &str) -> [u8; 32] {
+        blake3::derive_key(context, &self.seed())
+    }
+
     /// The seed, for the transport.
     pub(crate) fn seed(&self) -> [u8; 32] {
         self.0.to_bytes()

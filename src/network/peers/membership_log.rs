@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::error::PeersError;
+use super::secret::SecretVerifier;
 use super::statement::{
     CHAIN_MAX, ForgetStatement, MemberCertificate, SignedStatement, StatementBody, StatementId,
 };
@@ -48,6 +49,10 @@ pub(crate) struct MembershipLog {
     cell: NodeId,
     statements: BTreeMap<StatementId, (SignedStatement, StatementBody)>,
     statuses: BTreeMap<NodeId, MemberStatus>,
+    /// The secrets that valid statements have issued, and none has replaced.
+    issued_secrets: Vec<SecretVerifier>,
+    /// Whether the cell's key is that of a secret, which has not been replaced.
+    has_chosen_secret: bool,
     digest: [u8; 32],
 }
 
@@ -58,6 +63,8 @@ impl MembershipLog {
             cell,
             statements: BTreeMap::new(),
             statuses: BTreeMap::new(),
+            issued_secrets: Vec::new(),
+            has_chosen_secret: false,
             digest: [0; 32],
         };
         log.evaluate();
@@ -82,6 +89,19 @@ impl MembershipLog {
     /// Returns the status of every known node.
     pub(crate) fn statuses(&self) -> &BTreeMap<NodeId, MemberStatus> {
         &self.statuses
+    }
+
+    /// Returns the issued secrets with which a node can join.
+    pub(crate) fn issued_secrets(&self) -> &[SecretVerifier] {
+        &self.issued_secrets
+    }
+
+    /// Returns the public keys of all secrets with which a node can join.
+    pub(crate) fn secret_keys(&self) -> Vec<NodeId> {
+        let issued = self.issued_secrets.iter().map(|it| it.key);
+        issued
+            .chain(self.has_chosen_secret.then_some(self.cell))
+            .collect()
     }
 
     /// Returns a node's status, or `None` for an unknown node.
@@ -333,12 +353,19 @@ impl MembershipLog {
         let mut forgets: Vec<_> = self.forgets().collect();
         forgets.sort_by_key(|(id, f)| (depths.get(&f.by).copied(), f.by, **id));
         let mut evaluator = MembershipEvaluator::new(self);
+        let mut secrets = BTreeMap::new();
         for (id, forget) in forgets {
             if evaluator.may_sign(forget.by, id) {
                 evaluator.forget(forget);
+                secrets.extend(SecretVerifier::from_note(&forget.heads).map(|it| (it.key, it)));
             }
         }
+        secrets.retain(|key, _| !evaluator.forgotten.contains_key(key));
+        let is_root_revoked = evaluator.forgotten.contains_key(&self.cell);
         self.statuses = evaluator.statuses();
+        self.issued_secrets = secrets.into_values().collect();
+        // Unlike a founder, a secret has no certificate of its own.
+        self.has_chosen_secret = !is_root_revoked && !self.statuses.contains_key(&self.cell);
         let mut hasher = blake3::Hasher::new();
         for id in self.statements.keys() {
             hasher.update(id);

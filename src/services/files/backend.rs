@@ -27,6 +27,9 @@ pub(super) trait FilesBackend: Send + Sync {
     /// Returns whether a member may write, and thus pass on the writes of its clients.
     fn may_write(&self, member: NodeId) -> bool;
 
+    /// Lists the volumes on this node.
+    fn list_volumes(&self) -> Vec<VolumeName>;
+
     /// Fails if the node takes no writes, or the level exceeds the cell.
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
 

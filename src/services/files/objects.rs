@@ -117,7 +117,11 @@ impl FilesStore {
         let list = |entry: CatalogEntry| {
             let description = describe(Cid::File(entry.sha256), entry.len, entry.time_ms);
             let name = VolumePath::new(description.etag.as_bytes()).unwrap_or_default();
-            PageEntry { name, description }
+            PageEntry {
+                name,
+                description,
+                mode: 0o444,
+            }
         };
         let (entries, has_more) = self.objects.catalog.list(volume, page);
         PathContents::Directory(ListingPage {

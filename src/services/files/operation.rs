@@ -173,6 +173,8 @@ impl<'a> WritePart<'a> {
         let action = match change.edit {
             PathEdit::Write(_) => "put",
             PathEdit::MakeDirectory(_) => "mkdir",
+            PathEdit::MakeLink(_) => "symlink",
+            PathEdit::SetAttributes(_) => "attributes",
             PathEdit::Delete { .. } => "delete",
             PathEdit::Transfer { is_copy: true, .. } => "copy",
             PathEdit::Transfer { .. } => "rename",

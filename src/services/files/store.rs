@@ -162,6 +162,10 @@ impl FilesBackend for Arc<FilesStore> {
         self.members.may_write(member)
     }
 
+    fn list_volumes(&self) -> Vec<VolumeName> {
+        Vec::from_iter(self.volumes.all().iter().map(|it| it.name().clone()))
+    }
+
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()> {
         self.check_takes_writes()?;
         Ok(self.levels.check_level(level)?)

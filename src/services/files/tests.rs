@@ -77,6 +77,10 @@ fn describe(size: u64) -> EntryDescription {
 
 #[async_trait]
 impl FilesBackend for FakeBackend {
+    fn list_volumes(&self) -> Vec<VolumeName> {
+        vec![volume()]
+    }
+
     fn authorize(&self, token: &str) -> Option<AccessGrant> {
         lock(&self.log).push("authorize".into());
         let (rights, below) = match token {

@@ -19,7 +19,7 @@ use crate::base::limit::SMALL_FILE_BYTES_MAX;
 /// Buffers between the client and the disk.
 const QUEUED_BUFFERS: usize = 16;
 /// The disk starts to write each time that this much has arrived, which shortens the final sync.
-const WRITEBACK_BYTES: u64 = 8 << 20;
+pub(super) const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Bytes per read of a temporary file.
 const READ_BYTES: usize = 256 << 10;
 
@@ -29,6 +29,11 @@ pub(crate) trait UploadSource: Send {
     /// Returns whether the content may be so long that an early refusal is worth a second lookup.
     fn is_long(&self) -> bool {
         true
+    }
+
+    /// Returns the content of the next write if all of it has arrived before the operation began.
+    fn take_whole(&mut self) -> Option<ReceivedBody> {
+        None
     }
 
     /// Returns the next bytes of the current write, or `None` at its end. A further call begins the
@@ -42,6 +47,21 @@ pub(crate) enum ReceivedBody {
     Buffered(Vec<u8>),
     /// A temporary file without writers, and its length.
     Spooled(TempPath, u64),
+}
+
+#[async_trait]
+impl UploadSource for ReceivedBody {
+    fn is_long(&self) -> bool {
+        false
+    }
+
+    fn take_whole(&mut self) -> Option<ReceivedBody> {
+        Some(std::mem::take(self))
+    }
+
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
+        Ok(None)
+    }
 }
 
 impl Default for ReceivedBody {

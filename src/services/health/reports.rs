@@ -26,6 +26,12 @@ pub struct NodeStatus {
     pub name: String,
     /// The listen address.
     pub listen: String,
+    /// The address of the node's SSH server, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ssh_listen: Option<String>,
+    /// The directory with the volumes as plain files, if the node keeps one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkout: Option<PathBuf>,
     /// The cell's id.
     pub cell: String,
     /// The state directory.

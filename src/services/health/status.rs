@@ -67,6 +67,9 @@ impl HealthService {
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
+        warnings.extend(self.checkout.list_failures());
+        warnings.extend(self.members.describe_replaced_secret());
+        warnings.extend(crate::base::git_program::describe_absence());
         warnings.extend(self.certificate_problems().into_iter().map(|it| it.1));
         let is_paused = peers.is_some_and(|it| it.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
@@ -81,6 +84,8 @@ impl HealthService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             name: self.options.name.clone(),
             listen: self.options.listen.to_string(),
+            ssh_listen: self.options.ssh.listen.map(|it| it.to_string()),
+            checkout: self.options.checkout.clone(),
             cell: peers.map(|it| it.cell().to_string()).unwrap_or_default(),
             state: self.options.state.clone(),
             free_bytes,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::commands::LogCommand;
 use super::reports::LogEntry;
 use super::{HistoryService, use_current_name};
+use crate::base::git_program::install_hint;
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
@@ -98,7 +99,7 @@ pub(crate) async fn log(
         git.arg(OsStr::from_bytes(&spec));
     }
     let out = git.output().await.map_err(|e| {
-        CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
+        CommandError::failed(format!("git cannot be run: {e}")).hint(install_hint())
     })?;
     if !out.status.success() {
         return Err(CommandError::failed(

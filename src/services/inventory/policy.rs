@@ -55,18 +55,21 @@ impl InventoryService {
         setting: Option<PolicySetting>,
         history: Option<&[String]>,
     ) -> CommandResult<Vec<MemberInfo>> {
-        let value = setting.map(|it| postcard::to_extend(&(it, history), vec![format::RETENTION]));
-        let value = value.transpose().map_err(CommandError::bug)?;
+        let value = setting.map(|it| encode_setting(it, history)).transpose()?;
         self.settings.set(&setting_key(volume), value).await
     }
 
-    /// Gives the node's volume the policy of a new cell.
-    pub(crate) async fn store_default_policy(&self) -> CommandResult<()> {
+    /// Gives a volume the policy of a new cell, unless any member has chosen a policy for it.
+    pub(crate) async fn store_default_policy(&self, volume: &VolumeName) -> CommandResult<()> {
         let setting = PolicySetting {
             policy: RetentionPolicy::NEW_CELL,
             is_default: true,
         };
-        let stored = self.store_policy(&self.options.volume, Some(setting), None);
-        stored.await.map(drop)
+        let value = encode_setting(setting, None)?;
+        self.settings.set_default(setting_key(volume), value).await
     }
+}
+
+fn encode_setting(setting: PolicySetting, history: Option<&[String]>) -> CommandResult<Vec<u8>> {
+    postcard::to_extend(&(setting, history), vec![format::RETENTION]).map_err(CommandError::bug)
 }

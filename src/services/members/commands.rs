@@ -89,6 +89,7 @@ command!(ReconnectCommand, "reconnect" => Vec<String>);
 
 impl MemberService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        self.serve_secret_commands(table);
         table.add(self, |this, command: InviteCommand| async move {
             let expires = Duration::from_secs(command.expires_s);
             let peers = this.require_peers()?;

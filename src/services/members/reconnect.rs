@@ -11,6 +11,8 @@ use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::MemberService;
 use super::join_target::JoinTarget;
+use super::seek::{REPLACED_SECRET, seek_members};
+use crate::base::cell_secret::CellSecret;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
@@ -27,7 +29,7 @@ const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// One node to contact.
 #[derive(Clone)]
-enum ContactAddress {
+pub(super) enum ContactAddress {
     Node(NodeAddr),
     /// Resolved at each attempt, because the name may point to a new address.
     Host(String),
@@ -50,15 +52,16 @@ impl MemberService {
         self.retry_in_background(peers, addresses.clone());
         let mut attempts: FuturesUnordered<_> =
             addresses.iter().map(|a| contact(peers, a)).collect();
-        let mut errors = Vec::new();
+        let (mut errors, has_secret) = (Vec::new(), self.options.secret.is_some());
+        let standing = match has_secret {
+            true => "this node is a member",
+            false => "this node is already a member",
+        };
         while let Some(outcome) = attempts.next().await {
             match outcome {
                 Ok(node) if node == peers.node() => {}
                 Ok(node) => {
-                    notes.push(format!(
-                        "this node is already a member; connected to node {}",
-                        node.short()
-                    ));
+                    notes.push(format!("{standing}; connected to node {}", node.short()));
                     return Ok(notes);
                 }
                 Err(error) => errors.push(error),
@@ -67,8 +70,18 @@ impl MemberService {
         for error in errors {
             match error {
                 // An old address in the configuration must not stop a node that has found its cell.
-                PeersError::Refused(PeerRefusal::OtherCell) if peers.connected().is_empty() => {
+                PeersError::Refused(PeerRefusal::OtherCell)
+                    if peers.connected().is_empty()
+                        && (!has_secret || self.others().is_empty()) =>
+                {
                     return Err(self.other_cell_failure());
+                }
+                PeersError::Refused(PeerRefusal::VoidCertificate) if has_secret => {
+                    let cell = self.options.state.join("cell");
+                    return Err(CommandError::refused(REPLACED_SECRET).hint(format!(
+                        "remove {}, and start with the secret that `cellfs secret replace` printed last; the files are kept",
+                        cell.display()
+                    )));
                 }
                 PeersError::Refused(
                     why @ (PeerRefusal::Forgotten
@@ -80,9 +93,7 @@ impl MemberService {
                         self.options.state.display()
                     )));
                 }
-                _ => notes.push(format!(
-                    "this node is already a member and retries in the background: {error}"
-                )),
+                _ => notes.push(format!("{standing} and retries in the background: {error}")),
             }
         }
         Ok(notes)
@@ -102,10 +113,24 @@ impl MemberService {
             // `read_only_warnings` explains these refusals.
             .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
             .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
+            .chain(self.host_warnings.list())
             .collect()
     }
 
+    fn describe_new_start(&self) -> String {
+        let cell = self.options.state.join("cell");
+        format!(
+            "correct the secret, and remove {} if it exists; the files are kept",
+            cell.display()
+        )
+    }
+
     fn other_cell_failure(&self) -> CommandError {
+        if self.options.secret.is_some() {
+            let what =
+                "the node that --join names has another secret, or belongs to a cell without one";
+            return CommandError::refused(what).hint(self.describe_new_start());
+        }
         CommandError::failed(format!(
             "--join names another cell than the one in {}",
             self.options.state.display()
@@ -118,9 +143,20 @@ impl MemberService {
         let (peers, stop) = (peers.clone(), self.stop.child_token());
         let guard = stop.clone().drop_guard();
         *lock(&self.reconnecting) = Some(guard);
+        let has_strangers = matches!(self.options.secret, Some(CellSecret::Chosen(_)));
+        let warnings = self.host_warnings.clone();
+        warnings.clear();
         tokio::spawn(async move {
-            let retries =
-                futures::future::join_all(addresses.iter().map(|a| keep_contact(&peers, a)));
+            let (peers, warnings) = (&peers, &warnings);
+            let retries = addresses.iter().map(|address| async move {
+                match address {
+                    ContactAddress::Host(host) if has_strangers => {
+                        seek_members(peers, host, warnings).await;
+                    }
+                    _ => keep_contact(peers, address).await,
+                }
+            });
+            let retries = futures::future::join_all(retries);
             stop.run_until_cancelled(retries).await;
         });
     }
@@ -140,7 +176,10 @@ fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
 }
 
 /// Connects to the node at an address and returns its id, which can be this node's own id.
-async fn contact(peers: &PeerNetwork, address: &ContactAddress) -> Result<NodeId, PeersError> {
+pub(super) async fn contact(
+    peers: &PeerNetwork,
+    address: &ContactAddress,
+) -> Result<NodeId, PeersError> {
     let to = match address {
         ContactAddress::Node(to) => to.clone(),
         ContactAddress::Host(host) => {

@@ -166,6 +166,7 @@ impl MirrorService {
         self: &Arc<Self>,
         request: AddMirrorCommand,
     ) -> CommandResult<MirrorChange> {
+        crate::base::git_program::require_git()?;
         let volume = request
             .volume
             .unwrap_or_else(|| self.options.volume.clone());

@@ -10,6 +10,8 @@ use crate::model::merge_drivers::MergeDriver;
 use crate::services::volumes::git_setup;
 use crate::volume::merge_attribute_files;
 
+/// The variable with the path of the program, which thus needs no quoting.
+const ENV_PROGRAM: &str = "CELLFS_HOOK_PROGRAM";
 /// The driver for `.gitattributes`, to which the export adds lines.
 const ATTRIBUTES_DRIVER: &str = "cellfs-attributes";
 /// The drivers that git lacks. `lww` is missing, because pushed commits have no reliable order.
@@ -23,11 +25,11 @@ pub(super) fn configure(git: &mut Command, scratch: &Path) -> io::Result<()> {
     setting.push(file);
     git.arg("-c").arg(setting);
     for name in DRIVERS {
-        let hook = format!("\"${}\" hook merge {name} %A %O %B", git_setup::ENV_PROGRAM);
+        let hook = format!("\"${ENV_PROGRAM}\" hook merge {name} %A %O %B");
         git.args(["-c", &format!("merge.{name}.driver={hook}")]);
     }
     let program = git_setup::running_program(&std::env::current_exe()?);
-    git.env(git_setup::ENV_PROGRAM, program);
+    git.env(ENV_PROGRAM, program);
     Ok(())
 }
 

@@ -435,7 +435,12 @@ impl MirrorRemote<'_> {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|error| MirrorError(format!("cannot run git: {error}")))?;
+            .map_err(|error| {
+                let error = crate::base::git_program::require_git()
+                    .err()
+                    .unwrap_or(error);
+                MirrorError(format!("cannot run git: {error}"))
+            })?;
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let feed = async {

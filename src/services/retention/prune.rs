@@ -92,7 +92,7 @@ impl RepositoryPruner {
                 .map(|error| match volume.remover().has_applied_purges() {
                     true => error.what.clone(),
                     false => format!(
-                        "{}. Until then, git and HTTP clients must use another node",
+                        "{}. Until then, git, HTTP and SFTP clients must use another node",
                         error.what
                     ),
                 });

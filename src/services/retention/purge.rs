@@ -124,6 +124,7 @@ impl PurgeService {
             return Ok(report);
         };
         self.members.refuse_if_read_only()?;
+        crate::base::git_program::require_git()?;
         if request.accept {
             let accepted = (self.tracker).blocking_with(&volume, move |it, v| it.accept(v, &path));
             report.purges = self.tracker.list_purges(&volume, &accepted.await?).await?;

@@ -140,6 +140,12 @@ impl CellSettings {
         self.entries.get(key)?.value.as_deref()
     }
 
+    /// Returns whether a key has a value or has been deleted.
+    #[must_use]
+    pub fn has_entry(&self, key: &str) -> bool {
+        self.entries.contains_key(key)
+    }
+
     /// Lists the keys that start with `prefix`, in order and without the prefix, with their values.
     pub fn list<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [u8])> {
         self.entries(prefix)

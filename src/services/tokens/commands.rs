@@ -101,6 +101,7 @@ command!(RevokeTokenCommand, "token revoke" => TokenResponse);
 
 impl TokenService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+        self.serve_key_commands(table);
         table.add(self, |this, command| async move {
             this.create_token(command).await
         });

@@ -8,10 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::base::git_program::git_program;
+use rustix::process::{DumpableBehavior, dumpable_behavior};
 
-/// Environment of the hooks: the program to run instead of the path in the hook's script.
-pub(crate) const ENV_PROGRAM: &str = "CELLFS_HOOK_PROGRAM";
+use crate::base::git_program::git_program;
+use crate::base::io_error::ignore_not_found;
+use crate::storage::git::repo::BareRepo;
+
+/// The hooks that git runs during a push.
+pub(crate) const HOOK_NAMES: [&str; 2] = ["pre-receive", "proc-receive"];
 
 /// File of our settings, included by the repository's `config`.
 const SETTINGS_NAME: &str = "cellfs.config";
@@ -67,17 +71,6 @@ const TOLERATED_FSCK_ERRORS: [&str; 8] = [
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RepoError {
-    /// git is not installed.
-    #[error("git cannot be run: {0}")]
-    NoGit(#[source] std::io::Error),
-    /// git failed.
-    #[error("git failed on {}: {why}", path.display())]
-    Git {
-        /// The repository.
-        path: PathBuf,
-        /// The stderr of git.
-        why: String,
-    },
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
@@ -112,17 +105,29 @@ pub(crate) fn git() -> Command {
 /// file. Hooks then also keep the version of the running node.
 pub(crate) fn running_program(cellfs: &Path) -> PathBuf {
     let is_this_process = std::env::current_exe().is_ok_and(|own| own == cellfs);
+    // Children may not follow the link of a process that has got privileges from its file.
+    let is_open = matches!(dumpable_behavior(), Ok(DumpableBehavior::Dumpable));
     match std::fs::canonicalize("/proc/self") {
-        Ok(process) if is_this_process => process.join("exe"),
+        Ok(process) if is_this_process && is_open => process.join("exe"),
         _ => cellfs.to_owned(),
     }
+}
+
+/// Fills `dir` with the hooks of the gateway's pushes. They are links to the running program, so git
+/// can run them even if `dir` is on a `noexec` mount.
+pub(crate) fn link_hooks(dir: &Path, cellfs: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    HOOK_NAMES.into_iter().try_for_each(|name| {
+        ignore_not_found(std::fs::remove_file(dir.join(name)))?;
+        std::os::unix::fs::symlink(running_program(cellfs), dir.join(name))
+    })
 }
 
 /// Atomically and durably creates a configured bare repository with the branch `main`. Only
 /// reconfigures an existing repository.
 ///
 /// # Errors
-/// Fails on git or I/O errors.
+/// Fails on I/O errors.
 pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     if path.join("HEAD").exists() {
         return configure(path, cellfs);
@@ -133,15 +138,7 @@ pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
         .tempdir_in(parent)
         .map_err(io(parent))?;
     let made = stage.path().join("git");
-    run(
-        path,
-        git()
-            .args(["init", "--quiet", "--bare", "--template=", "-b", "main"])
-            .args(["--object-format=sha1", "--"])
-            // git before 2.45 rejects `--ref-format` and ignores this variable.
-            .env("GIT_DEFAULT_REF_FORMAT", "files")
-            .arg(&made),
-    )?;
+    BareRepo::create(&made).map_err(io(&made))?;
     configure(&made, cellfs)?;
     sync_tree(&made).map_err(io(&made))?;
     match std::fs::rename(&made, path) {
@@ -174,15 +171,13 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     }
     let hooks = path.join("hooks");
     std::fs::create_dir_all(&hooks).map_err(io(&hooks))?;
-    for name in ["pre-receive", "proc-receive"] {
+    // These hooks refuse a push that bypasses the gateway.
+    for name in HOOK_NAMES {
         let program = cellfs.display().to_string();
         let program = program
             .trim_end_matches(" (deleted)")
             .replace('\'', r"'\''");
-        let script = format!(
-            "#!/bin/sh\nprogram=${ENV_PROGRAM}\n[ -x \"$program\" ] || program='{program}'\n\
-             exec \"$program\" hook {name}\n"
-        );
+        let script = format!("#!/bin/sh\nexec '{program}' hook {name}\n");
         changed |= write_if_changed(&hooks.join(name), script.as_bytes(), 0o755)?;
     }
     if changed {
@@ -226,17 +221,6 @@ pub fn sweep(path: &Path) -> Result<(), RepoError> {
         }
     }
     Ok(())
-}
-
-fn run(path: &Path, command: &mut Command) -> Result<(), RepoError> {
-    let out = command.output().map_err(RepoError::NoGit)?;
-    if out.status.success() {
-        return Ok(());
-    }
-    Err(RepoError::Git {
-        path: path.to_owned(),
-        why: String::from_utf8_lossy(&out.stderr).trim().to_owned(),
-    })
 }
 
 /// Atomically writes a file if the content differs. On `true`, the caller must sync the directory.
@@ -309,7 +293,7 @@ mod tests {
         assert_eq!(setting(&repo, "fsck.badTimezone"), "warn\n");
         let hook = std::fs::read_to_string(repo.join("hooks/proc-receive")).expect("there");
         assert!(
-            hook.ends_with("='/it'\\''s/cellfs'\nexec \"$program\" hook proc-receive\n"),
+            hook.ends_with("\nexec '/it'\\''s/cellfs' hook proc-receive\n"),
             "{hook}"
         );
     }

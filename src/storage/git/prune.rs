@@ -50,6 +50,7 @@ impl ObjectList {
     }
 
     fn feed(&self, command: &mut Command) -> io::Result<String> {
+        crate::base::git_program::require_git()?;
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::piped()).spawn()?;
         let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;

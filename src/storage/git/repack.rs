@@ -15,8 +15,11 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::objects::ObjectStore;
+use super::pack::PackWriter;
 use super::repo::BareRepo;
 use crate::base::durable;
+use crate::base::git_program::require_git;
 use crate::base::id::Oid;
 use crate::base::io_error::ignore_not_found;
 use crate::base::sync::lock;
@@ -35,6 +38,10 @@ const REWRITE_OBJECTS_MAX: usize = 32;
 /// So many packs of single changes, with so many bytes, trigger a repack.
 const REWRITE_PACKS_MIN: u32 = 8;
 const REWRITE_BYTES_MIN: u64 = 8 << 20;
+
+/// Without git, packs below this size are merged, once there are so many of them.
+const SMALL_PACK_BYTES: u64 = 8 << 20;
+const SMALL_PACKS_MIN: usize = 32;
 
 /// Counts the packs of single changes since the last repack. Each has whole versions of what changed.
 #[derive(Debug, Default)]
@@ -93,6 +100,9 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
     let _guard = repo.lock_packing();
     *lock(&repo.rewrites) = RewriteCount::default();
     let path = repo.path();
+    if require_git().is_err() {
+        return merge_small_packs(repo);
+    }
     let old = match run_at_low_priority(|| merge_packs(path, true))?? {
         Some(old) => old,
         None if count_packs(path)? <= LOW_PRIORITY_PACKS_MAX => {
@@ -100,6 +110,42 @@ pub fn repack(repo: &BareRepo) -> io::Result<()> {
         }
         None => merge_packs(path, false)?.unwrap_or_default(),
     };
+    repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
+}
+
+/// Replaces the small packs by one, without git and without deltas. A repository cannot open more
+/// than a few thousand packs.
+fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
+    let mut small = list_indexes(repo.path())?;
+    small.retain(|index| {
+        let pack = fs::metadata(index.with_extension("pack"));
+        pack.is_ok_and(|it| it.len() < SMALL_PACK_BYTES) && !index.with_extension("keep").exists()
+    });
+    if small.len() < SMALL_PACKS_MIN {
+        return Ok(());
+    }
+    let mut ids = BTreeSet::new();
+    for index in &small {
+        ids.extend(open_index(index)?.iter().map(|entry| entry.oid));
+    }
+    let count = u32::try_from(ids.len()).map_err(io::Error::other)?;
+    let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
+    for id in ids {
+        let object = repo.find(&id).map_err(io::Error::other)?;
+        let object =
+            object.ok_or_else(|| io::Error::other(format!("object {id} is unreadable")))?;
+        if writer.add(object.kind, &object.data)? != id {
+            return Err(io::Error::other(format!("object {id} is damaged")));
+        }
+    }
+    let before = list_indexes(repo.path())?;
+    writer.finish()?.install(&repo.pack_dir())?;
+    // A merged pack that equals one of the small ones has that pack's name, and is not new.
+    let new = list_indexes(repo.path())?
+        .difference(&before)
+        .cloned()
+        .collect();
+    let old = redundant_packs(small, &new)?;
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
 }
 
@@ -136,6 +182,7 @@ pub(super) fn git(repo: &Path) -> Command {
 
 /// Runs git and returns stdout.
 pub(super) fn run(command: &mut Command) -> io::Result<String> {
+    require_git()?;
     stdout_or_error(command.output()?)
 }
 
@@ -294,6 +341,15 @@ mod tests {
 
     #[test]
     fn repack_reduces_pack_count_and_keeps_objects_readable() {
+        check_merge(repack);
+    }
+
+    #[test]
+    fn small_packs_are_merged_without_git() {
+        check_merge(merge_small_packs);
+    }
+
+    fn check_merge(merge: fn(&BareRepo) -> io::Result<()>) {
         let dir = tempfile::tempdir().unwrap();
         let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         let ids: Vec<_> = (0..60u32)
@@ -303,7 +359,8 @@ mod tests {
             })
             .collect();
         assert_eq!(count_packs(repo.path()).unwrap(), 60);
-        repack(&repo).unwrap();
+        merge(&repo).unwrap();
+        run(git(repo.path()).args(["fsck", "--strict", "--no-dangling"])).unwrap();
         assert!(count_packs(repo.path()).unwrap() < 5);
         let fresh = BareRepo::open(repo.path()).unwrap();
         for (n, id) in (0..60u32).zip(&ids) {

@@ -247,3 +247,59 @@ impl MembershipLog {
             .collect()
     }
 }
+
+#[test]
+fn a_replaced_secret_keeps_its_members_and_admits_no_more() {
+    let (secret, a, b, late, next, last) = (key(1), key(2), key(3), key(4), key(5), key(6));
+    let mut statements = vec![certify(&secret, &secret, &a), certify(&secret, &secret, &b)];
+    let first = build_log(&secret, &statements);
+    assert_eq!(first.secret_keys(), [secret.node()]);
+    assert_eq!(first.members().count(), 2);
+
+    let replace = |by: &NodeKey, old: &NodeKey, new: &NodeKey| {
+        let body = StatementBody::Forget(ForgetStatement {
+            cell: secret.node(),
+            subject: old.node(),
+            by: by.node(),
+            time_ms: 9,
+            heads: SecretVerifier::of(new).to_note(),
+            keep: first.signed_by(old.node()),
+        });
+        SignedStatement::sign(by, &body)
+    };
+    statements.extend([
+        replace(&a, &secret, &next),
+        certify(&secret, &secret, &late),
+    ]);
+    // A node that the old secret has admitted too late cannot issue a secret.
+    statements.push(replace(&late, &next, &key(7)));
+    let second = build_log(&secret, &statements);
+    assert_eq!(second.secret_keys(), [next.node()]);
+    assert_eq!(second.statuses(), first.statuses());
+
+    statements.push(replace(&b, &next, &last));
+    assert_eq!(build_log(&secret, &statements).secret_keys(), [last.node()]);
+    assert_eq!(build_log(&a, &[certify(&a, &a, &a)]).secret_keys(), []);
+}
+
+#[test]
+fn a_hello_cannot_undo_a_revocation() {
+    use crate::network::peers::hello::{HelloMessage, check_membership};
+    let (secret, a, late) = (key(1), key(2), key(3));
+    let admitted = certify(&secret, &secret, &a);
+    let replaced = forget(&secret, &a, &secret, &[&admitted]);
+    let log = build_log(&secret, &[admitted, replaced]);
+    let hello = HelloMessage {
+        cell: secret.node(),
+        chain: vec![
+            certify(&secret, &secret, &late),
+            forget(&secret, &secret, &a, &[]),
+        ],
+        addrs: Vec::new(),
+        boot: 0,
+        digest: [0; 32],
+        release: String::new(),
+        wall_ms: 0,
+    };
+    assert!(check_membership(&log, late.node(), &hello).is_err());
+}

@@ -1,0 +1,132 @@
+//! SFTP with the clients that people use.
+
+use super::SshClient;
+use crate::harness::TestCluster;
+
+/// Makes a tree with a large file, a long directory, and names that are awkward.
+const TREE: &str = r#"
+mkdir -p tree/empty tree/many && head -c 9M /dev/urandom >tree/large && : >tree/nothing
+echo spaces >'tree/a b' && echo script >tree/run && chmod 750 tree/run && touch -d 2001-02-03 tree/run
+"#;
+
+#[needs::fuse]
+#[test]
+fn sftp_and_scp_copy_trees_with_their_attributes() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+    echo latin >tree/$'caf\xe9'
+    batch 'put -rp tree cell/' 'get -rp cell/tree back' 'df cell'
+    diff -r tree back && diff -r tree "$FOLDER/tree"
+    [ "$(stat -c '%a %Y' back/run "$FOLDER/tree/run" tree/run | uniq | wc -l)" = 1 ]
+    (cd "$FOLDER/tree/many" && touch $(seq 450))
+    [ "$(batch '@ls -1 cell/tree/many' | sort -u | wc -l)" = 450 ]
+    batch '@ls -l cell/tree' | grep -E '^-rwxr-x--- .* 7 Feb  3  2001 run$'
+
+    # scp overwrites in place, and truncates afterwards. reput continues at the end.
+    head -c 5M /dev/urandom >shorter && scp -q -F ~/config shorter node:cell/tree/large && cmp shorter "$FOLDER/tree/large"
+    echo more >>shorter && batch 'reput shorter cell/tree/large' && cmp shorter "$FOLDER/tree/large"
+    batch 'mkdir new' 'put shorter new/f' 'ln -s f new/link' 'get new/link followed' 'chmod 600 new/f' && cmp followed shorter
+    batch 'ln -s tree cell/dir' 'rename cell/dir/run cell/dir/nothing' 'rmdir cell/tree/empty' 'ln -s loop cell/loop'
+    [ "$(cat "$FOLDER/tree/nothing")" = script ] && [ ! -e "$FOLDER/tree/empty" ]
+    for line in 'put shorter cell/missing/f' 'put shorter top' 'mkdir cell/tree' 'rmdir cell/tree' 'rmdir new/f' 'rm cell/tree' \
+        'rename new/f cell/f' 'rename -l cell/tree/large cell/tree/nothing' 'get cell/loop' 'chmod 4755 new/f' 'chown 5 new/f' \
+        'put shorter cell/.cellfs' 'rmdir new'; do
+        fails '' batch "$line"
+    done"#;
+    client.run(&node, &format!("{TREE}{script}"));
+}
+
+#[needs::fuse]
+#[test]
+fn an_upload_appears_when_it_is_closed_and_a_broken_one_leaves_nothing() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    lab.mount_point("sshfs");
+    let script = r#"
+    echo old >"$FOLDER/kept"
+    sshfs -f -F ~/config -o dir_cache=no,attr_timeout=0,sshfs_sync node:/cell ../sshfs & pid=$!
+    soon mountpoint -q ../sshfs
+    python3 - $pid <<'END'
+import os, sys
+folder = os.environ["FOLDER"]
+files = [open("../sshfs/" + name, "wb", buffering=0) for name in ("whole", "kept", "broken")]
+for file in files:
+    file.write(b"x" * 300_000)
+assert sorted(os.listdir("../sshfs")) == ["broken", "kept", "whole"] and os.path.getsize("../sshfs/kept") == 300_000
+assert os.listdir(folder) == ["kept"] and open(folder + "/kept").read() == "old\n"
+assert any(name.startswith(".tmp") for _, _, names in os.walk(os.environ["CELLFS_STATE"]) for name in names)
+os.fsync(files[0].fileno())
+assert os.path.getsize(folder + "/whole") == 300_000
+os.kill(int(sys.argv[1]), 9)
+os._exit(0)
+END
+    soon bash -c '[ -z "$(find "$CELLFS_STATE" -name ".tmp*")" ]'
+    [ "$(cat "$FOLDER/kept")" = old ] && [ ! -e "$FOLDER/broken" ]"#;
+    client.run(&node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn programs_work_in_sshfs() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    lab.mount_point("sshfs");
+    let script = r#"
+    ln -s run tree/link && sshfs -F ~/config node:/cell ../sshfs >/dev/null 2>&1 && cd ../sshfs
+    cp -r ~/tree copied && rsync -rpt ~/tree/ synced && diff -r ~/tree copied
+    for n in $(seq 20); do echo $n >>log; done
+    sed -i s/1/one/ log && truncate -s 3 synced/large && printf x | dd of=copied/large bs=1 seek=5000000 conv=notrunc,fsync
+    git init -q repo && cd repo && echo a >a && git add a && git commit -q -m a && git fsck && cd ..
+    rm -r copied/many && df . && cd ~ && printf x | dd of=tree/large bs=1 seek=5000000 conv=notrunc
+    soon cmp tree/large "$FOLDER/copied/large"
+    seq 20 | sed s/1/one/ | cmp - "$FOLDER/log"
+    [ "$(stat -c '%a %Y' tree/run "$FOLDER/synced/run" | uniq | wc -l)" = 1 ] && [ "$(stat -c %s "$FOLDER/synced/large")" = 3 ]
+    [ "$(readlink "$FOLDER/copied/link")" = run ]
+    umount ../sshfs"#;
+    client.run(&node, &format!("{TREE}{script}"));
+}
+
+#[needs::fuse]
+#[test]
+fn appends_of_two_clients_and_the_folder_all_stay() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let _points = ["a", "b"].map(|name| lab.mount_point(name));
+    let script = r#"
+    for m in a b; do sshfs -F ~/config node:/cell ../$m >/dev/null 2>&1; done
+    echo first >"$FOLDER/log" && sync "$FOLDER/log" && exec 3>>../a/log
+    echo folder >>"$FOLDER/log" && sync "$FOLDER/log" && echo late >&3 && exec 3>&-
+    soon grep -q late "$FOLDER/log" && [ "$(xargs <"$FOLDER/log")" = 'first folder late' ]
+    for m in a b; do for n in $(seq 20); do echo $m$n >>../$m/log; done & done; wait
+    soon bash -c '[ "$(sort -u "$FOLDER/log" | wc -l)" = 43 ]'
+    [ "$(wc -l <"$FOLDER/log")" = 43 ] && umount ../a ../b"#;
+    client.run(&node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn rclone_and_restic_store_and_verify_backups() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+    (cd tree/many && for n in $(seq 30); do echo $n >$n; done)
+    remote=":sftp,host=127.0.0.1,port=$PORT,user=git,key_file=$HOME/key:"
+    rclone --retries 1 sync --create-empty-src-dirs tree "$remote/cell/r" && diff -r tree "$FOLDER/r"
+    rm tree/many/1* && echo changed >tree/run
+    rclone --retries 1 sync tree "$remote/cell/r" && rclone check --download tree "$remote/cell/r" && diff -r tree "$FOLDER/r"
+    rclone --retries 1 moveto "$remote/cell/r" "$remote/cell/moved" && rclone about "$remote"
+    rclone --retries 1 purge "$remote/cell/moved" && [ -z "$(ls "$FOLDER")" ]
+
+    export RESTIC_PASSWORD=test RESTIC_REPOSITORY=sftp:node:/backups/restic
+    restic() { command restic -q --no-cache -o sftp.command="ssh -F $HOME/config node -s sftp" "$@"; }
+    restic init && restic backup tree && rm tree/large && restic backup tree
+    restic forget --keep-last 1 --prune && restic check --read-data
+    restic restore latest --target restored && diff -r tree restored/tree"#;
+    client.run(&node, &format!("{TREE}{script}"));
+}

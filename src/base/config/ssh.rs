@@ -1,0 +1,43 @@
+//! The settings of SSH: the node's own server, the socket for another server, and the first keys.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use super::{ConfigError, ConfigLayer, parse_listen, read_named_file, resolve_path};
+use crate::base::ssh_key::SshPublicKey;
+
+const SSH_PORT: u16 = 22;
+
+/// How clients reach a node over SSH.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SshOptions {
+    /// The address of the node's own server.
+    pub listen: Option<SocketAddr>,
+    /// The socket for the forced command of the host's server.
+    pub socket: Option<PathBuf>,
+    /// The keys that have all rights on this node, without a token.
+    pub keys: Vec<SshPublicKey>,
+}
+
+impl SshOptions {
+    pub(super) fn parse(layer: &ConfigLayer) -> Result<Self, ConfigError> {
+        let parse_keys = |key, text: &str| {
+            SshPublicKey::parse_all(text).map_err(|why| ConfigError::HiddenValue { key, why })
+        };
+        let lines = layer.ssh_key.clone().map(Vec::from).unwrap_or_default();
+        let mut keys = parse_keys("--ssh-key", &lines.join("\n"))?;
+        if let Some(path) = &layer.ssh_key_file {
+            let text = read_named_file("--ssh-key-file", path)?;
+            keys.extend(parse_keys("--ssh-key-file", &text)?);
+        }
+        // An empty value switches off a server that an image has switched on.
+        let listen = layer.ssh_listen.as_deref().map(str::trim);
+        let listen = listen.filter(|text| !text.is_empty());
+        let socket = layer.ssh_socket.clone();
+        Ok(Self {
+            listen: (listen.map(|it| parse_listen("--ssh-listen", it, SSH_PORT))).transpose()?,
+            socket: (socket.map(|it| resolve_path("--ssh-socket", it))).transpose()?,
+            keys,
+        })
+    }
+}

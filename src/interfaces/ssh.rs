@@ -1,0 +1,177 @@
+//! The SSH gateway: git, git-lfs and SFTP for clients that have proved a public key.
+//!
+//! A session is one command with its input and output. It comes from the node's own `server`, or from the
+//! `forced` command of the host's server. `git` and `lfs` translate into requests to the node's HTTP
+//! gateways, through `bridge`, and `sftp` into calls of the `Files` service.
+//!
+//! Invariants: the gateway checks no rights itself. Every request carries a credential that stands for the
+//! key's token, so a revocation applies at once. No session starts a shell, and none holds more than a
+//! few buffers.
+
+mod bridge;
+mod command;
+pub(crate) mod forced;
+mod git;
+mod lfs;
+mod server;
+mod sftp;
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::io::AsyncBufRead;
+use tokio::sync::Semaphore;
+
+use self::bridge::HttpBridge;
+use self::command::SshCommand;
+use self::forced::ForcedCommandSocket;
+use self::server::SshServer;
+use super::http::HttpSite;
+use crate::base::config::SshOptions;
+use crate::base::jobs::Jobs;
+use crate::control::failure::CommandResult;
+use crate::network::peers::NodeKey;
+use crate::services::files::Files;
+use crate::services::members::MemberService;
+use crate::services::tokens::TokenService;
+use crate::services::wiring::Services;
+
+/// The most sessions of all clients together.
+const SESSIONS_MAX: usize = 256;
+/// The most files that all SFTP sessions together have open.
+const OPEN_FILES_MAX: usize = 1024;
+const KEY_REFUSAL: &str = "the key is unknown, or its token is expired or revoked: cellfs ssh keys";
+
+/// The client's standard input.
+type SessionInput = Pin<Box<dyn AsyncBufRead + Send>>;
+
+/// The client's standard output and standard error.
+#[async_trait]
+trait SessionOutput: Send {
+    /// Waits while the client is slow, and fails once it has gone.
+    async fn send(&mut self, bytes: Bytes) -> io::Result<()>;
+
+    /// Like [`Self::send`], to the client's standard error.
+    async fn send_error(&mut self, bytes: Bytes) -> io::Result<()>;
+}
+
+/// What a client has asked for.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+struct SessionRequest {
+    /// The fingerprint of the key that the client has proved.
+    key: String,
+    /// The command line, which is empty for a shell.
+    command: String,
+    /// The client's `GIT_PROTOCOL`.
+    git_protocol: String,
+}
+
+/// Runs the sessions of a node.
+pub(crate) struct SshGateway {
+    tokens: Arc<TokenService>,
+    members: Arc<MemberService>,
+    files: Arc<Files>,
+    site: Arc<HttpSite>,
+    sessions: Semaphore,
+    open_files: Arc<Semaphore>,
+}
+
+impl SshGateway {
+    pub(crate) fn new(services: &Services, site: HttpSite) -> Self {
+        Self {
+            tokens: services.tokens.clone(),
+            members: services.members.clone(),
+            files: services.files.clone(),
+            site: Arc::new(site),
+            sessions: Semaphore::new(SESSIONS_MAX),
+            open_files: Arc::new(Semaphore::new(OPEN_FILES_MAX)),
+        }
+    }
+
+    fn accepts(&self, fingerprint: &str) -> bool {
+        let credential = self.tokens.issue_credential(fingerprint);
+        self.tokens.authorize(&credential).is_some()
+    }
+
+    /// Runs a session to its end. The text of an error is for the client's user.
+    async fn run(
+        &self,
+        request: &SessionRequest,
+        input: SessionInput,
+        output: &mut dyn SessionOutput,
+    ) -> io::Result<()> {
+        let is_full =
+            |_| format!("this node is serving {SESSIONS_MAX} sessions already: try again later");
+        let _slot = self
+            .sessions
+            .try_acquire()
+            .map_err(is_full)
+            .map_err(io::Error::other)?;
+        let credential = self.tokens.issue_credential(&request.key);
+        let grant = self
+            .tokens
+            .authorize(&credential)
+            .ok_or_else(|| io::Error::other(KEY_REFUSAL))?;
+        let command = SshCommand::parse(&request.command);
+        let command = command
+            .map_err(|why| io::Error::other(format!("you are {}, but {why}", grant.name)))?;
+        tracing::debug!(by = grant.name, ?command, "an SSH session begins");
+        let bridge = |volume| HttpBridge::new(self.site.clone(), volume, &credential);
+        match command {
+            SshCommand::Git(service, volume) => {
+                git::serve(
+                    &bridge(volume),
+                    (service, &request.git_protocol),
+                    input,
+                    output,
+                )
+                .await
+            }
+            SshCommand::LfsTransfer { volume, is_upload } => {
+                lfs::serve(&bridge(volume), (is_upload, &grant.name), input, output).await
+            }
+            SshCommand::Sftp => sftp::serve(self, credential.clone(), input, output).await,
+        }
+    }
+}
+
+/// The sockets of SSH. They are bound before a node joins, so that a wrong address costs no ticket.
+pub(crate) struct SshListeners {
+    server: Option<SshServer>,
+    socket: Option<ForcedCommandSocket>,
+}
+
+impl SshListeners {
+    /// Binds what the options ask for. Requires a tokio runtime.
+    pub(crate) async fn bind(options: &SshOptions, key: &NodeKey) -> CommandResult<Self> {
+        let server = match options.listen {
+            Some(address) => Some(SshServer::bind(address, key).await?),
+            None => None,
+        };
+        let socket = options
+            .socket
+            .as_deref()
+            .map(ForcedCommandSocket::bind)
+            .transpose()?;
+        Ok(Self { server, socket })
+    }
+
+    /// Returns the address of the node's own server.
+    pub(crate) fn address(&self) -> Option<std::net::SocketAddr> {
+        self.server.as_ref()?.address()
+    }
+
+    /// Serves clients until the node stops.
+    pub(crate) fn serve(self, gateway: SshGateway, jobs: &Jobs) {
+        let gateway = Arc::new(gateway);
+        if let Some(server) = self.server.map(Arc::new) {
+            jobs.spawn_for("ssh", &gateway, move |it| server.clone().run(it));
+        }
+        if let Some(socket) = self.socket.map(Arc::new) {
+            jobs.spawn_for("ssh-socket", &gateway, move |it| socket.clone().run(it));
+        }
+    }
+}

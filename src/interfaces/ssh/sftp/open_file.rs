@@ -1,0 +1,211 @@
+//! An open file of an SFTP session: its draft, and how the draft becomes a commit.
+//!
+//! Invariant: a draft that has lost a write is never saved.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::append::AppendBase;
+use super::tree::{SftpPath, SftpTree};
+use super::wire::{SftpAttributes, SftpFailure, SftpResult};
+use crate::base::precondition::RequestConditions;
+use crate::base::sync::lock;
+use crate::fs::by_path::{CLIENT_MODE_BITS, PathEdit, WriteAttributes};
+use crate::services::files::{FileDraft, FilesResult};
+use crate::services::tokens::now_s;
+
+/// An append gives up after other clients have come first this often.
+const APPEND_ATTEMPTS_MAX: usize = 1000;
+
+/// A file with one or more handles.
+pub(super) struct OpenSftpFile {
+    /// `None` once the file has lost its name.
+    pub(super) path: Option<SftpPath>,
+    pub(super) draft: Arc<Mutex<FileDraft>>,
+    /// The mode and the time when the file was opened.
+    pub(super) found: SftpAttributes,
+    /// What the next save sets.
+    pub(super) attributes: WriteAttributes,
+    pub(super) conditions: RequestConditions,
+    /// Present while all changes of the draft are appends.
+    pub(super) base: Option<AppendBase>,
+    /// Whether it was opened for writing, so that later opens of its path share it.
+    pub(super) is_shared: bool,
+    pub(super) is_unsaved: bool,
+    pub(super) failure: Option<SftpFailure>,
+    pub(super) _slot: OwnedSemaphorePermit,
+}
+
+pub(super) fn to_write_attributes(asked: &SftpAttributes) -> SftpResult<WriteAttributes> {
+    let mode = asked.mode.map(|mode| mode & 0o7777);
+    if asked.owner.is_some_and(|it| it != SftpAttributes::OWNER)
+        || mode.is_some_and(|it| it & !CLIENT_MODE_BITS != 0)
+    {
+        return Err(SftpFailure::denied(
+            "SFTP cannot set an owner or a set-id bit",
+        ));
+    }
+    Ok(WriteAttributes {
+        mode,
+        modified_ns: asked
+            .modified
+            .map(|seconds| i64::from(seconds) * 1_000_000_000),
+        xattrs: Vec::new(),
+    })
+}
+
+impl OpenSftpFile {
+    pub(super) fn describe(&self) -> SftpAttributes {
+        let mode = (self.attributes.mode.map(|it| libc::S_IFREG | it)).or(self.found.mode);
+        let written = || {
+            if self.is_unsaved {
+                now_s()
+            } else {
+                self.found.modified.unwrap_or(0).into()
+            }
+        };
+        let modified = self
+            .attributes
+            .modified_ns
+            .map_or_else(written, |it| it / 1_000_000_000);
+        SftpAttributes::new(
+            mode.unwrap_or(libc::S_IFREG | 0o644),
+            lock(&self.draft).size(),
+            modified,
+        )
+    }
+
+    pub(super) async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut FileDraft) -> FilesResult<T> + Send + 'static,
+    ) -> SftpResult<T> {
+        self.failure.clone().map_or(Ok(()), Err)?;
+        let draft = self.draft.clone();
+        let done = tokio::task::spawn_blocking(move || work(&mut lock(&draft))).await;
+        Ok(done.map_err(SftpFailure::failed)??)
+    }
+
+    pub(super) async fn make_writable(&self, tree: &SftpTree<'_>) -> SftpResult<()> {
+        if !lock(&self.draft).is_writable() {
+            let spool = tree
+                .begin_draft(self.path.as_ref().ok_or_else(SftpFailure::not_found)?)
+                .await?;
+            self.on_disk(|draft| draft.make_writable(spool)).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the content.
+    pub(super) async fn modify(
+        &mut self,
+        tree: &SftpTree<'_>,
+        work: impl FnOnce(&mut FileDraft) -> FilesResult<()> + Send + 'static,
+    ) -> SftpResult<()> {
+        let done = async {
+            self.make_writable(tree).await?;
+            self.on_disk(work).await
+        }
+        .await;
+        (self.is_unsaved, self.attributes.modified_ns, self.base) = (true, None, None);
+        self.note_failure(done)
+    }
+
+    pub(super) async fn append(&mut self, tree: &SftpTree<'_>, bytes: Bytes) -> SftpResult<()> {
+        let base = self.base.take().map(|it| it.with_more(&bytes));
+        self.modify(tree, move |draft| draft.write(draft.size(), &bytes))
+            .await?;
+        self.base = base;
+        Ok(())
+    }
+
+    /// Begins the draft again from what the volume has now.
+    async fn reload(&mut self, tree: &SftpTree<'_>, path: &SftpPath) -> SftpResult<()> {
+        let (content, tag) = match tree.find(path).await? {
+            Some(_) => tree.open(path).await.map(|it| (it.0, Some(it.1)))?,
+            None => Default::default(),
+        };
+        *lock(&self.draft) = FileDraft::new(content);
+        self.base = Some(AppendBase::new(tag));
+        Ok(())
+    }
+
+    /// Commits the draft. Appends move behind the changes that other clients have made meanwhile.
+    async fn commit(&mut self, tree: &SftpTree<'_>, path: &SftpPath) -> SftpResult<()> {
+        let attributes = std::mem::take(&mut self.attributes);
+        let asked = std::mem::take(&mut self.conditions);
+        for _ in 0..APPEND_ATTEMPTS_MAX {
+            let base = self.base.take();
+            let conditions = base
+                .as_ref()
+                .map_or_else(|| asked.clone(), AppendBase::conditions);
+            let change = (PathEdit::Write(attributes.clone()), conditions);
+            let body = self.on_disk(FileDraft::finish).await?;
+            let failure = match tree.change(path, change, body).await {
+                Err(failure) if failure.is_outdated => failure,
+                outcome => return outcome,
+            };
+            let appended = base.and_then(AppendBase::into_appended).ok_or(failure)?;
+            self.reload(tree, path).await?;
+            self.append(tree, appended).await?;
+        }
+        Err(SftpFailure::failed(
+            "other clients change the file too often",
+        ))
+    }
+
+    /// After a failure, the draft gives its disk space back.
+    fn note_failure(&mut self, outcome: SftpResult<()>) -> SftpResult<()> {
+        outcome.inspect_err(|failure| {
+            (self.failure, self.is_unsaved, self.is_shared) = (Some(failure.clone()), false, false);
+            *lock(&self.draft) = FileDraft::default();
+        })
+    }
+
+    /// Commits the draft. With `stays_open`, the draft then begins again from the committed content.
+    pub(super) async fn save(&mut self, tree: &SftpTree<'_>, stays_open: bool) -> SftpResult<()> {
+        self.failure.clone().map_or(Ok(()), Err)?;
+        let Some(path) = self.path.clone().filter(|_| self.is_unsaved) else {
+            return Ok(());
+        };
+        self.found = self.describe();
+        let mut saved = self.commit(tree, &path).await;
+        if saved.is_ok() && stays_open {
+            saved = self.reload(tree, &path).await;
+        }
+        self.is_unsaved = false;
+        self.note_failure(saved)
+    }
+
+    pub(super) async fn set_attributes(
+        &mut self,
+        tree: &SftpTree<'_>,
+        asked: SftpAttributes,
+    ) -> SftpResult<()> {
+        let attributes = to_write_attributes(&asked)?;
+        if let Some(size) = asked.size.filter(|size| *size != lock(&self.draft).size()) {
+            self.modify(tree, move |draft| draft.set_size(size)).await?;
+        }
+        if self.is_unsaved || self.path.is_none() {
+            self.attributes.mode = attributes.mode.or(self.attributes.mode);
+            self.attributes.modified_ns = attributes.modified_ns.or(self.attributes.modified_ns);
+        } else if let Some(path) = &self.path {
+            self.failure.clone().map_or(Ok(()), Err)?;
+            set_saved_attributes(tree, path, attributes).await?;
+            self.found = tree.find(path).await?.unwrap_or(self.found);
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn set_saved_attributes(
+    tree: &SftpTree<'_>,
+    path: &SftpPath,
+    attributes: WriteAttributes,
+) -> SftpResult<()> {
+    match attributes == WriteAttributes::default() {
+        true => Ok(()),
+        false => tree.edit(path, PathEdit::SetAttributes(attributes)).await,
+    }
+}

@@ -1,0 +1,147 @@
+//! Keeps each volume as plain read-only files in the directory of `--checkout`.
+//!
+//! After each change of a view, `tree` brings the changed paths up to date. It leaves large files to
+//! `large`, whose copies run one at a time beside it, because their content may have to be fetched.
+//! `directory` remembers which files are known to be right, so a start reads only the others.
+//!
+//! Invariants: a file gets its name by a rename, when it is complete. Only the job's own loop changes
+//! names. Threads: one job, with disk access on blocking threads.
+
+mod directory;
+mod entry;
+mod large;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use self::directory::CheckoutDirectory;
+use self::large::LargeFileCopy;
+use self::tree::VolumeCheckout;
+use crate::base::config::NodeOptions;
+use crate::base::id::VolumeName;
+use crate::base::jobs::{self, Jobs};
+use crate::base::sync::lock;
+use crate::control::failure::CommandResult;
+use crate::services::blocking::Blocking;
+use crate::services::events::EventService;
+use crate::services::members::MemberService;
+use crate::services::volumes::VolumeService;
+
+/// The pause before failed paths are tried again, and the time without changes before the index is saved.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The longest pause of an idle job.
+const IDLE_PAUSE: Duration = Duration::from_secs(60);
+
+/// Writes the volumes to the checkout.
+pub(crate) struct CheckoutService {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) stop: CancellationToken,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) events: Arc<EventService>,
+    /// A message for each volume whose checkout lacks something.
+    pub(crate) failures: Mutex<Vec<String>>,
+}
+
+/// What the job knows of the checkout.
+struct CheckoutState {
+    directory: CheckoutDirectory,
+    volumes: BTreeMap<VolumeName, VolumeCheckout>,
+}
+
+type FinishedCopy = (LargeFileCopy, io::Result<()>);
+
+impl CheckoutService {
+    /// Takes over the directory and starts the job, if the node has a checkout.
+    pub(crate) async fn start(self: &Arc<Self>, jobs: &Jobs) -> CommandResult<()> {
+        let Some(dir) = self.options.checkout.clone() else {
+            return Ok(());
+        };
+        let cell = self.members.require_peers()?.cell();
+        let open = self.blocking(move |this| {
+            let others = [Some(&this.options.state), this.options.dir.as_ref()];
+            CheckoutDirectory::open(&dir, cell, others.into_iter().flatten())
+        });
+        let (directory, volumes) = (open.await?, BTreeMap::new());
+        let state = Arc::new(Mutex::new(CheckoutState { directory, volumes }));
+        jobs.spawn_for("checkout", self, move |this| this.run(state.clone()));
+        Ok(())
+    }
+
+    /// Returns the warnings for `cellfs status`.
+    pub(crate) fn list_failures(&self) -> Vec<String> {
+        lock(&self.failures).clone()
+    }
+
+    async fn run(self: Arc<Self>, state: Arc<Mutex<CheckoutState>>) {
+        // After a panic, everything is compared afresh.
+        lock(&state).volumes.clear();
+        let (mut changes, mut retried_at) = (self.events.subscribe(), Instant::now());
+        let mut running: Option<BoxFuture<'static, Option<FinishedCopy>>> = None;
+        let mut finished = None;
+        loop {
+            changes.mark_unchanged();
+            let retries = retried_at.elapsed() >= RETRY_PAUSE;
+            if retries {
+                retried_at = Instant::now();
+            }
+            let (done, wants_copy) = (finished.take(), running.is_none());
+            let pass = self.blocking_with(&state, move |this, state| {
+                Ok(this.update(&mut lock(state), done, (retries, wants_copy)))
+            });
+            if let Some(Some(mut copy)) = jobs::try_round("cannot update the checkout", pass).await
+            {
+                let stop = self.stop.clone();
+                let work = jobs::run_blocking(move || {
+                    let result = copy.run(&stop);
+                    (copy, result)
+                });
+                running = Some(work.map(Result::ok).boxed());
+            }
+            let is_settled = lock(&self.failures).is_empty() && lock(&state).directory.is_saved();
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                Some(copy) = OptionFuture::from(running.as_mut()) => (running, finished) = (None, copy),
+                () = sleep(if is_settled { IDLE_PAUSE } else { RETRY_PAUSE }) => {
+                    let save = self.blocking_with(&state, |_, state| Ok(lock(state).directory.save_index()?));
+                    jobs::try_round("cannot save the index of the checkout", save).await;
+                }
+            }
+        }
+    }
+
+    /// Applies a finished copy and the changes of all volumes. Returns the next copy. Blocking.
+    fn update(
+        &self,
+        state: &mut CheckoutState,
+        mut finished: Option<FinishedCopy>,
+        (retries, wants_copy): (bool, bool),
+    ) -> Option<LargeFileCopy> {
+        let (mut failures, mut next) = (Vec::new(), None);
+        for volume in self.volumes.all() {
+            let name = volume.name().clone();
+            let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));
+            let checkout = state.volumes.entry(name.clone()).or_insert_with(create);
+            checkout.update(&mut state.directory, retries, &self.stop);
+            if let Some((copy, result)) = finished.take_if(|it| *it.0.volume() == name) {
+                checkout.install(&mut state.directory, copy, result);
+            }
+            if wants_copy && next.is_none() {
+                next = checkout.begin_copy(&state.directory);
+            }
+            failures.extend(checkout.describe_failures());
+        }
+        *lock(&self.failures) = failures;
+        next
+    }
+}

@@ -1,0 +1,87 @@
+//! Copies one large file into a temporary file of the checkout, unless the checkout has its content.
+//!
+//! Threads: a blocking thread of its own, because missing content is fetched from other nodes.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use tempfile::NamedTempFile;
+use tokio_util::sync::CancellationToken;
+
+use crate::base::id::{Oid, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::sha256::Sha256Hasher;
+use crate::storage::chunk::manifest::ManifestHead;
+use crate::volume::Volume;
+use crate::volume::inode::InodeContent;
+
+const BLOCK_BYTES: u32 = 1 << 20;
+
+/// The work on one version of a large file.
+pub(super) struct LargeFileCopy {
+    pub(super) source: Arc<Volume>,
+    pub(super) path: VolumePath,
+    /// The id of the manifest's head, and that head.
+    pub(super) manifest: (Oid, ManifestHead),
+    /// The file that has the name now, while it may have the right content.
+    pub(super) candidate: Option<File>,
+    pub(super) file: NamedTempFile,
+}
+
+impl LargeFileCopy {
+    pub(super) fn volume(&self) -> &VolumeName {
+        self.source.name()
+    }
+
+    /// Afterwards the content is in `candidate` if that remains, and otherwise in `file`.
+    pub(super) fn run(&mut self, stop: &CancellationToken) -> io::Result<()> {
+        let (id, head) = self.manifest;
+        if let Some(candidate) = &self.candidate
+            && hash_file(candidate, stop).is_ok_and(|hash| hash == head.sha256.0)
+        {
+            return Ok(());
+        }
+        self.candidate = None;
+        let content = InodeContent::Blob {
+            id,
+            len: head.len,
+            chunked: true,
+        };
+        let (file, mut at) = (self.file.as_file(), 0);
+        while at < head.len {
+            check_running(stop)?;
+            let read = || self.source.read(&content, at, BLOCK_BYTES);
+            let block = self
+                .source
+                .retry_with_fetch(read)
+                .map_err(io::Error::other)?;
+            if block.is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            // Zeros become holes, as they may be in the folder.
+            if block.iter().any(|byte| *byte != 0) {
+                file.write_all_at(&block, at)?;
+            }
+            at += block.len() as u64;
+        }
+        file.set_len(head.len)
+    }
+}
+
+fn check_running(stop: &CancellationToken) -> io::Result<()> {
+    match stop.is_cancelled() {
+        true => Err(io::Error::other("the node is stopping")),
+        false => Ok(()),
+    }
+}
+
+fn hash_file(mut file: &File, stop: &CancellationToken) -> io::Result<[u8; 32]> {
+    let (mut hasher, mut block) = (Sha256Hasher::default(), vec![0; BLOCK_BYTES as usize]);
+    while let len @ 1.. = file.read(&mut block)? {
+        check_running(stop)?;
+        hasher.update(&block[..len]);
+    }
+    Ok(hasher.finish())
+}

@@ -1,0 +1,299 @@
+//! Makes the directory of one volume in the checkout equal to the volume's view.
+//!
+//! The unit of work is one path: its entry on disk is compared with the view, and corrected. A change of
+//! the view names the paths. A start, or a change too large to list, visits all of them.
+//!
+//! Invariant: no symbolic link is followed, so nothing outside the directory changes. All methods block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use rustix::fs;
+use rustix::io::Errno;
+use tokio_util::sync::CancellationToken;
+
+use super::directory::CheckoutDirectory;
+use super::entry::DiskEntry;
+use super::large::LargeFileCopy;
+use crate::base::directory_trail::OpenDirectoryTrail;
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::fs::history_tip;
+use crate::model::history::VolumeHistory;
+use crate::model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::model::record::model::FileKind;
+use crate::storage::chunk::manifest;
+use crate::volume::Volume;
+use crate::volume::view::View;
+
+/// The checkout of one volume.
+pub(super) struct VolumeCheckout {
+    volume: Arc<Volume>,
+    history: VolumeHistory,
+    /// The view that the files show, except for those in `waiting` and `failed`.
+    shown: Option<(View, VolumeSnapshot)>,
+    /// The large files that are to be copied.
+    waiting: BTreeSet<VolumePath>,
+    /// The last copy. The next one comes after it, so a file that keeps changing starves no other.
+    last_copy: VolumePath,
+    /// The paths that are outdated, perhaps with everything below them, and the causes.
+    failed: BTreeMap<VolumePath, String>,
+}
+
+impl VolumeCheckout {
+    pub(super) fn new(volume: Arc<Volume>, history: VolumeHistory) -> Self {
+        Self {
+            volume,
+            history,
+            shown: None,
+            waiting: BTreeSet::new(),
+            last_copy: VolumePath::default(),
+            failed: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn describe_failures(&self) -> Option<String> {
+        let (path, why) = self.failed.first_key_value()?;
+        let more = match self.failed.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let volume = self.volume.name();
+        Some(format!(
+            "the checkout is outdated at {volume}/{path}{more}: {why}"
+        ))
+    }
+
+    /// Follows the view. With `retries`, also visits the paths that have failed.
+    pub(super) fn update(
+        &mut self,
+        out: &mut CheckoutDirectory,
+        retries: bool,
+        stop: &CancellationToken,
+    ) {
+        let view = self.volume.view_between_pushes();
+        // Each path comes with whether everything below it is visited too.
+        let mut due: BTreeMap<VolumePath, bool> = match &self.shown {
+            Some((old, _)) if old.state == view.state => BTreeMap::new(),
+            Some((old, _)) if !old.heads.is_empty() => self.list_changes(old, &view),
+            // A node that has lost its state must not empty the checkout before its first fetch.
+            _ => [(VolumePath::default(), !view.heads.is_empty())].into(),
+        };
+        if retries {
+            due.extend(
+                self.failed
+                    .keys()
+                    .map(|path| (path.clone(), !view.heads.is_empty())),
+            );
+        }
+        if due.is_empty()
+            && self
+                .shown
+                .as_ref()
+                .is_some_and(|it| it.0.state == view.state)
+        {
+            return;
+        }
+        let snapshot = self.history.current_snapshot(&history_tip(&view));
+        self.shown = Some((view, snapshot));
+        let mut trail = OpenDirectoryTrail::default();
+        let mut due: Vec<_> = due.into_iter().rev().collect();
+        while let Some((path, is_deep)) = due.pop().filter(|_| !stop.is_cancelled()) {
+            match self.visit(out, &mut trail, (&path, is_deep)) {
+                Ok(names) => due.extend(names.iter().rev().map(|name| (path.join(name), true))),
+                Err(error) => _ = self.failed.insert(path, error.to_string()),
+            }
+        }
+    }
+
+    fn list_changes(&self, old: &View, new: &View) -> BTreeMap<VolumePath, bool> {
+        match self.volume.changed_paths(old, new, VolumePath::ROOT) {
+            Ok((changes, true)) => {
+                // The root has attributes too, but is no name of any directory.
+                let paths = changes
+                    .into_iter()
+                    .map(|it| it.path)
+                    .chain([VolumePath::default()]);
+                paths.map(|path| (path, false)).collect()
+            }
+            // A cut may have removed the old view.
+            _ => [(VolumePath::default(), true)].into(),
+        }
+    }
+
+    fn snapshot(&self) -> io::Result<&VolumeSnapshot> {
+        let shown = self.shown.as_ref().map(|it| &it.1);
+        shown.ok_or_else(|| io::Error::other("the volume has not been read"))
+    }
+
+    /// Returns the entry that the checkout is to have at a path.
+    fn find(&self, path: &VolumePath) -> io::Result<Option<SnapshotEntry>> {
+        let entry = self.snapshot()?.find(path).map_err(io::Error::other)?;
+        Ok(entry.filter(|it| it.kind == FileKind::Dir || it.kind.has_bytes()))
+    }
+
+    fn locate<'a>(
+        &self,
+        root: &'a OwnedFd,
+        trail: &'a mut OpenDirectoryTrail,
+        path: &VolumePath,
+    ) -> io::Result<DiskEntry<'a>> {
+        let whole = [
+            self.volume.name().as_str().as_bytes(),
+            b"/",
+            path.as_bytes(),
+        ]
+        .concat();
+        let whole = VolumePath::new(&whole).map_err(io::Error::other)?;
+        DiskEntry::find(trail.locate(root, &whole)?)
+    }
+
+    /// Corrects one path. Returns the names below it that are to be visited.
+    fn visit(
+        &mut self,
+        out: &mut CheckoutDirectory,
+        trail: &mut OpenDirectoryTrail,
+        (path, is_deep): (&VolumePath, bool),
+    ) -> io::Result<BTreeSet<EntryName>> {
+        let (wanted, root) = (self.find(path)?, out.root.clone());
+        let mut found = match self.locate(&root, trail, path) {
+            Err(error) if is_missing_directory(&error) => {
+                // Somebody has removed a directory of the checkout, or the view has none there.
+                let names = path.names();
+                let parent = VolumePath::from_names(&names[..names.len().saturating_sub(1)]);
+                self.failed.remove(path);
+                self.failed
+                    .extend(wanted.map(|_| (parent, error.to_string())));
+                return Ok(BTreeSet::new());
+            }
+            found => found?,
+        };
+        let mut below = BTreeSet::new();
+        match wanted {
+            None => found.remove(out)?,
+            Some(entry) if entry.kind == FileKind::Dir => {
+                let is_new = found.ensure_directory(out, &entry)?;
+                let is_deep = is_deep || is_new || self.failed.contains_key(path);
+                if let Some(id) = entry.dir.as_ref().filter(|_| is_deep) {
+                    let listed = self.snapshot()?.list(id).map_err(io::Error::other)?;
+                    below.extend(listed.into_iter().map(|it| it.name));
+                    below.extend(found.list_names()?);
+                }
+            }
+            Some(entry)
+                if found
+                    .stat
+                    .is_some_and(|it| out.is_verified(&it, &entry.blob))
+                    && found.has_type(entry.kind) =>
+            {
+                found.set_attributes(out, &entry, entry.blob)?;
+            }
+            Some(entry) if entry.kind == FileKind::Large => {
+                // An earlier failure stands until the copy has succeeded.
+                self.waiting.insert(path.clone());
+                return Ok(below);
+            }
+            Some(entry) => {
+                let bytes = self
+                    .snapshot()?
+                    .bytes(&entry.blob)
+                    .map_err(io::Error::other)?;
+                found.write(out, &entry, &bytes)?;
+            }
+        }
+        self.waiting.remove(path);
+        self.failed.remove(path);
+        Ok(below)
+    }
+
+    /// Prepares the copy of the next large file.
+    pub(super) fn begin_copy(&mut self, out: &CheckoutDirectory) -> Option<LargeFileCopy> {
+        loop {
+            let later = self
+                .waiting
+                .range(&self.last_copy..)
+                .find(|it| **it != self.last_copy);
+            self.last_copy = later.or_else(|| self.waiting.first())?.clone();
+            let path = self.waiting.take(&self.last_copy)?;
+            match self.prepare_copy(out, &path) {
+                Ok(Some(copy)) => return Some(copy),
+                Ok(None) => {}
+                Err(error) => _ = self.failed.insert(path, error.to_string()),
+            }
+        }
+    }
+
+    fn prepare_copy(
+        &self,
+        out: &CheckoutDirectory,
+        path: &VolumePath,
+    ) -> io::Result<Option<LargeFileCopy>> {
+        let Some(entry) = self.find(path)?.filter(|it| it.kind == FileKind::Large) else {
+            return Ok(None);
+        };
+        let head = self
+            .snapshot()?
+            .bytes(&entry.blob)
+            .map_err(io::Error::other)?;
+        let head = manifest::parse_head(&head).map_err(io::Error::other)?;
+        let mut trail = OpenDirectoryTrail::default();
+        Ok(Some(LargeFileCopy {
+            source: self.volume.clone(),
+            path: path.clone(),
+            manifest: (entry.blob, head),
+            candidate: self
+                .locate(&out.root, &mut trail, path)?
+                .open_if_sized(head.len),
+            file: out.create_file()?,
+        }))
+    }
+
+    /// Gives a finished copy its name, if the view still has a large file there. A copy of an earlier
+    /// version counts too, or a file that keeps growing would never appear.
+    pub(super) fn install(
+        &mut self,
+        out: &mut CheckoutDirectory,
+        copy: LargeFileCopy,
+        result: io::Result<()>,
+    ) {
+        let (path, id, root) = (copy.path, copy.manifest.0, out.root.clone());
+        let installed = result.and_then(|()| {
+            let Some(entry) = self.find(&path)?.filter(|it| it.kind == FileKind::Large) else {
+                return Ok(false);
+            };
+            self.volume
+                .check_readable(entry.kind, id)
+                .map_err(io::Error::other)?;
+            let mut trail = OpenDirectoryTrail::default();
+            let mut found = self.locate(&root, &mut trail, &path)?;
+            match copy.candidate {
+                // The name may have gone to another file meanwhile.
+                Some(file) if found.stat.map(|it| it.st_ino) != Some(fs::fstat(&file)?.st_ino) => {
+                    return Ok(false);
+                }
+                Some(_) => found.set_attributes(out, &entry, id)?,
+                None => found.replace(out, copy.file.path(), (&entry, id))?,
+            }
+            Ok(entry.blob == id)
+        });
+        match installed {
+            Ok(is_current) => {
+                self.failed.remove(&path);
+                match is_current {
+                    true => self.waiting.remove(&path),
+                    false => self.waiting.insert(path),
+                };
+            }
+            Err(error) => _ = self.failed.insert(path, error.to_string()),
+        }
+    }
+}
+
+fn is_missing_directory(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)
+    )
+}

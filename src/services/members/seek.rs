@@ -1,0 +1,98 @@
+//! Finds the nodes that have admitted themselves with the cell's secret.
+//!
+//! Such a node is in no log before its first connection, so only the hosts of `--join` lead to it.
+//! A name can stand for several nodes, and for other nodes at another time.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::net::lookup_host;
+use tokio::time::sleep;
+
+use super::reconnect::{ContactAddress, contact};
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::network::peers::{PeerNetwork, PeerRefusal, PeersError};
+
+/// The first and the longest pause between two rounds. Each round doubles the pause.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const ADDRESSES_MAX: usize = 256;
+
+/// Why members refuse a node that has admitted itself too late.
+pub(super) const REPLACED_SECRET: &str =
+    "the cell does not accept this node, which has joined with a secret that was already replaced";
+
+/// What was wrong at the hosts of `--join` in the last round.
+#[derive(Default)]
+pub(super) struct HostWarnings(Mutex<BTreeMap<String, String>>);
+
+impl HostWarnings {
+    fn set(&self, host: &str, warning: Option<String>) {
+        let Some(warning) = warning else {
+            return drop(lock(&self.0).remove(host));
+        };
+        if lock(&self.0)
+            .insert(host.to_owned(), warning.clone())
+            .as_ref()
+            != Some(&warning)
+        {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    pub(super) fn list(&self) -> Vec<String> {
+        lock(&self.0).values().cloned().collect()
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.0).clear();
+    }
+}
+
+/// Contacts each address of `host` at which no connected node is known. Never returns.
+pub(super) async fn seek_members(peers: &PeerNetwork, host: &str, warnings: &HostWarnings) {
+    let (mut pause, mut known) = (PAUSE.0, HashMap::<SocketAddr, NodeId>::new());
+    loop {
+        sleep(pause).await;
+        pause = (2 * pause).min(PAUSE.1);
+        if peers.is_paused() {
+            continue;
+        }
+        let found = lookup_host(host).await.into_iter().flatten();
+        let mut addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
+        let connected = peers.connected();
+        known.retain(|address, node| {
+            let is_here = *node == peers.node() || connected.iter().any(|it| it.0 == *node);
+            is_here && addresses.contains(address)
+        });
+        addresses.retain(|address| !known.contains_key(address));
+        let attempts = addresses.into_iter().map(async |address| {
+            let at = ContactAddress::Host(address.to_string());
+            (address, contact(peers, &at).await)
+        });
+        let mut warning = None;
+        for (address, found) in futures::future::join_all(attempts).await {
+            match found {
+                Ok(node) => _ = known.insert(address, node),
+                Err(PeersError::Refused(PeerRefusal::OtherCell)) => {
+                    warning = Some(format!(
+                        "the node at {host} has another secret, or belongs to a cell without one"
+                    ));
+                }
+                Err(PeersError::Refused(PeerRefusal::VoidCertificate)) => {
+                    warning = Some(format!("at {host}, {REPLACED_SECRET}"));
+                }
+                Err(error) => tracing::debug!(%error, "no member at {address}"),
+            }
+        }
+        // Once the node knows other members, it warns of their absence.
+        if warning.is_none() && known.is_empty() && peers.members().len() <= 1 {
+            warning = Some(format!(
+                "{host} does not answer, and this node has met no other member, so it may lack the cell's files"
+            ));
+        }
+        warnings.set(host, warning);
+    }
+}
