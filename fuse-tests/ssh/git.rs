@@ -104,3 +104,18 @@ fn the_folder_has_the_content_of_large_files_when_their_push_returns() {
     done"#;
     client.run(&node, script);
 }
+
+#[test]
+fn a_push_with_a_name_that_no_folder_can_show_is_refused() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").serve().start();
+    let script = r#"
+    git init -q a && cd a && echo text >short && git add short && long=$(printf 'x%.0s' $(seq 256))
+    git update-index --add --cacheinfo "100644,$(git rev-parse :short),$long" && git commit -q -m x
+    fails 'at most 255 bytes' git push node:cell main
+    [ -z "$(git ls-remote node:cell)" ]
+    git update-index --force-remove "$long" && git commit -q -m y && git push -q node:cell main
+    batch 'get cell/short back' && cmp short back"#;
+    client.run(&node, script);
+}

@@ -45,6 +45,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::Record(_)
         | VolumeError::Records(_)
         | VolumeError::PredatesPurge
+        | VolumeError::PushedName(_)
         | VolumeError::Busy(_)
         | VolumeError::Stopped => libc::EIO,
     }

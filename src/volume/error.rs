@@ -65,6 +65,11 @@ pub enum VolumeError {
     /// The file name is invalid.
     #[error(transparent)]
     Name(#[from] InvalidName),
+    /// A pushed commit has a path that no folder can show.
+    #[error(
+        "no folder can show {0:?}: a file name has at most 255 bytes; rename it and push again"
+    )]
+    PushedName(String),
     /// A journal operation failed.
     #[error("journal: {0}")]
     Journal(#[from] JournalError),

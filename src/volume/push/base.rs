@@ -181,7 +181,7 @@ impl ReceiverSession<'_> {
                     ahead: UnrecordedCommits::default(),
                     forced: false,
                 };
-                let changes = self.file_changes(&update, &update.base, scratch)?;
+                let changes = self.file_changes(&update, &update.base, scratch)?.changes;
                 let real = (derive::read_head(src, *record)?.stamp, Some(*merge));
                 let state = self.store_pusher_state(&update, view, scratch, &changes, real)?;
                 return Ok(Some((dot, derive::read_head(src, state)?)));

@@ -3,7 +3,7 @@
 use super::ReceiverSession;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::model::merge::git_import;
+use crate::model::merge::git_import::{self, ImportedChanges};
 use crate::model::merge::retarget::retarget;
 use crate::model::merge::unrecorded::UnrecordedCommits;
 use crate::model::record::change::RecordChange;
@@ -14,6 +14,7 @@ use crate::model::record::{commit as record_commit, git_commit};
 use crate::storage::git::objects::MemoryStore;
 use crate::volume::VolumeResult;
 use crate::volume::chain::PreparedCommit;
+use crate::volume::error::VolumeError;
 use crate::volume::view::View;
 
 /// The message of a content commit that joins a push with the folder's commits.
@@ -43,7 +44,12 @@ impl ReceiverSession<'_> {
         next: &mut PreparedCommit,
         markers: &mut Vec<RecordChange>,
     ) -> VolumeResult<Vec<(FileId, Dot, Oid)>> {
-        let changes = self.file_changes(update, view, stage)?;
+        let ImportedChanges { changes, refused } = self.file_changes(update, view, stage)?;
+        if let Some(path) = refused.first() {
+            return Err(VolumeError::PushedName(
+                String::from_utf8_lossy(path).into(),
+            ));
+        }
         next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
@@ -79,7 +85,7 @@ impl ReceiverSession<'_> {
         update: &BranchUpdate,
         view: &View,
         stage: &MemoryStore,
-    ) -> VolumeResult<Vec<RecordChange>> {
+    ) -> VolumeResult<ImportedChanges> {
         stage.absorb(&update.base.stage);
         let src = self.store.source_of(stage);
         let tree = git_commit::read(stage, &update.commit)?.tree;
@@ -93,15 +99,11 @@ impl ReceiverSession<'_> {
             unrecorded: &update.ahead,
         };
         let intended = git_import::import_commit(src, pushed)?;
-        for path in intended.refused {
-            let path = String::from_utf8_lossy(&path).into_owned();
-            tracing::warn!(
-                path,
-                "a pushed path cannot be shown in mounts and exists only in git"
-            );
-        }
-        let base = &update.base.state;
-        Ok(retarget(src, base, &view.state, intended.changes)?)
+        let changes = retarget(src, &update.base.state, &view.state, intended.changes)?;
+        Ok(ImportedChanges {
+            changes,
+            ..intended
+        })
     }
 
     /// Stores the base with the pushed changes alone, as the base of the pusher's next push.
