@@ -81,6 +81,7 @@ fn programs_work_in_sshfs() {
     for n in $(seq 20); do echo $n >>log; done
     sed -i s/1/one/ log && truncate -s 3 synced/large && printf x | dd of=copied/large bs=1 seek=5000000 conv=notrunc,fsync
     git init -q repo && cd repo && echo a >a && git add a && git commit -q -m a && git fsck && cd ..
+    mkdir empty && mv -T repo empty && [ -e empty/a ] && fails '' mv -T empty copied && [ -e "$FOLDER/empty/a" ]
     rm -r copied/many && df . && cd ~ && printf x | dd of=tree/large bs=1 seek=5000000 conv=notrunc
     soon cmp tree/large "$FOLDER/copied/large"
     seq 20 | sed s/1/one/ | cmp - "$FOLDER/log"

@@ -250,7 +250,7 @@ impl SftpSession<'_> {
     }
 
     async fn rename(&mut self, from: &[u8], to: &[u8], overwrites: bool) -> SftpResult<()> {
-        let ((from, _), (to, taken)) = (
+        let ((from, moved), (to, taken)) = (
             self.require(from, false).await?,
             self.resolve(to, false).await?,
         );
@@ -261,7 +261,17 @@ impl SftpSession<'_> {
             return Err(SftpFailure::failed("the new name exists"));
         }
         self.handles.save_path(&self.tree, &from).await?;
-        self.tree.rename(&from, &to, overwrites).await?;
+        let replaced = taken.filter(|it| it.is_directory() && moved.is_directory());
+        if replaced.is_some() {
+            // The service replaces no directory. This removes only an empty one.
+            self.remove(&to.to_bytes(), true).await?;
+        }
+        if let Err(failure) = self.tree.rename(&from, &to, overwrites).await {
+            if let Some(replaced) = replaced {
+                self.tree.make_directory(&to, &replaced).await?;
+            }
+            return Err(failure);
+        }
         self.handles.follow_rename(&from, &to);
         Ok(())
     }
