@@ -65,7 +65,7 @@ fn in_volume(
     }
     if path.is_absolute() {
         let what = format!("{} is in no mounted folder", path.display());
-        return Err(CommandError::failed(what).hint("cellfs status lists the mounted folders"));
+        return Err(CommandError::failed(what).hint("cellfs status lists the mounted folders; with --volume NAME, give the path without its first /"));
     }
     Ok((None, to_volume_path(path)?))
 }

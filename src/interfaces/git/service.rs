@@ -404,6 +404,7 @@ fn error_response(status: StatusCode, why: impl Into<String>) -> GitErrorRespons
 }
 
 fn git_failed(e: io::Error) -> GitErrorResponse {
+    let e = require_git().err().unwrap_or(e);
     tracing::warn!(error = %e, "git failed");
     let why = format!("git failed on this node: {e}\n");
     error_response(StatusCode::INTERNAL_SERVER_ERROR, why)
