@@ -119,3 +119,27 @@ fn a_push_with_a_name_that_no_folder_can_show_is_refused() {
     batch 'get cell/short back' && cmp short back"#;
     client.run(&node, script);
 }
+
+#[needs::fuse]
+#[test]
+fn no_commit_of_a_git_lfs_push_shows_a_pointer() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let second = lab.node("n2").join(&node.invite(1)).start();
+    let script = r#"
+    git lfs install --skip-repo && git init -q a && cd a && git lfs track '*.bin'
+    for text in one two; do
+        echo $text >f.bin && git add -A && git commit -q -m $text && git push -q git@node:cell main
+        [ "$(git ls-remote git@node:cell main | cut -f1)" = "$(git rev-parse HEAD)" ]
+        [ "$(cat "$FOLDER/.cellfs/at/$(git rev-parse HEAD)/f.bin")" = $text ]
+    done
+    "$CELLFS" gc"#;
+    client.run(&node, script);
+    second.wait_for("f.bin", "two\n");
+    assert!(
+        !second
+            .cli(&["log", "f.bin"])
+            .contains("large files of a push")
+    );
+}

@@ -115,14 +115,12 @@ impl Volume {
         self.repo.refresh();
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;
-        let verdicts = self.call_worker(|reply| WorkerRequest::run(move |worker| {
-            let _timer = OperationTimer::start(OperationLabel::Volume("push"));
-            let verdicts = worker.push_session().push(&updates, atomic);
-            if let Err(error) = worker.promote_lfs_pointers() {
-                tracing::warn!(volume = %worker.volume.name(), %error, "cannot convert pushed git-lfs pointers to large files");
-            }
-            reply_to(&reply, verdicts);
-        }))??;
+        let verdicts = self.call_worker(|reply| {
+            WorkerRequest::run(move |worker| {
+                let _timer = OperationTimer::start(OperationLabel::Volume("push"));
+                reply_to(&reply, worker.push_session().push(&updates, atomic));
+            })
+        })??;
         // The pusher may look at the folder as soon as git returns.
         self.wait_for_invalidations();
         Ok(verdicts)
@@ -136,19 +134,10 @@ impl Volume {
         let branch = branch.to_owned();
         // The history of the previous default becomes visible, so it must leak no ignored file.
         self.publish_main()?;
-        let verdict = self.run_on_worker(move |worker| {
-            let verdict = worker.push_session().switch_default(&branch)?;
-            worker.promote_lfs_pointers().map(|()| verdict)
-        })?;
+        let verdict =
+            self.run_on_worker(move |worker| worker.push_session().switch_default(&branch))?;
         self.wait_for_invalidations();
         verdict
-    }
-
-    /// Returns the view, but never the one between a push and the conversion of its git-lfs pointers.
-    pub(crate) fn view_between_pushes(&self) -> View {
-        let view = self.run_on_worker(|worker| worker.volume.view());
-        // A worker that has stopped runs no push.
-        view.unwrap_or_else(|_| self.view())
     }
 
     /// Returns the blobs of the git-lfs pointers that the folder shows in place of files.
@@ -156,7 +145,7 @@ impl Volume {
     /// # Errors
     /// Fails if the store does.
     pub fn pointers_in_folder(&self) -> VolumeResult<Vec<Oid>> {
-        let files = self.pointer_files(&self.view_between_pushes())?;
+        let files = self.pointer_files(&self.view())?;
         Ok(files.into_iter().map(|(_, _, blob)| blob).collect())
     }
 
@@ -244,18 +233,7 @@ impl VolumeWorker<'_> {
         self.volume.pushes.session(self)
     }
 
-    /// Converts pushed git-lfs pointers into large files, in a follow-up commit, if the node has
-    /// the content as a container. A large-file record tells peers that the content can be fetched.
-    fn promote_lfs_pointers(&mut self) -> VolumeResult<()> {
-        let pushed = self.volume.pushes.take_written_files();
-        let v = self.volume;
-        if pushed.is_empty() || !v.has_chunks() {
-            return Ok(());
-        }
-        self.commit(false)?;
-        self.promote_files(&pushed)
-    }
-
+    /// Commits large files in place of pointers whose content has arrived after them.
     fn promote_files(&mut self, files: &[(FileId, Dot, Oid)]) -> VolumeResult<()> {
         let v = self.volume;
         let done = self.commit_changes(None, |_, stage, _| {

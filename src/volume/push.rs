@@ -29,8 +29,7 @@ use super::store::VolumeStore;
 use super::view::View;
 use super::writer::CommitWriter;
 use super::{RequestedRefUpdate, VolumeResult};
-use crate::base::id::{FileId, Oid};
-use crate::base::stamp::Dot;
+use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::change::RecordChange;
 use crate::model::record::ref_markers::{DEFAULT, put_note};
@@ -91,11 +90,6 @@ impl PushReceiver {
             state: lock(&self.state),
             writer,
         }
-    }
-
-    /// Returns the files that the last push wrote, once. They may be git-lfs pointers.
-    pub(super) fn take_written_files(&self) -> Vec<(FileId, Dot, Oid)> {
-        std::mem::take(&mut lock(&self.state).written)
     }
 
     /// Whether a push drops commits from the default branch. The objects must be in the repository.
@@ -186,13 +180,11 @@ impl ReceiverSession<'_> {
             return Ok(());
         }
         let mut commit = self.writer.next_commit(view);
-        let mut files = Vec::new();
         if let Some(branch) = branch {
-            files = self.import(branch, view, stage, &mut commit, &mut ref_changes)?;
+            self.import(branch, view, stage, &mut commit, &mut ref_changes)?;
         }
         commit.apply_to_state(&self.store.commit_context(), view, stage, &ref_changes)?;
         self.writer.install(view, stage, commit)?;
-        self.state.written = files;
         // The push is durable. If the ref files fail now, the next git request writes them.
         if self.writer.flush_held_or_warn()
             && let Some(branch) = branch

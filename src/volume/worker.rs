@@ -495,6 +495,13 @@ impl CommitWriter for VolumeWorker<'_> {
         self.volume.dirty() > 0
     }
 
+    fn resolve_lfs_pointer(&self, stage: &MemoryStore, blob: &Oid) -> VolumeResult<Option<Oid>> {
+        match self.volume.has_chunks() {
+            true => self.volume.resolve_lfs_pointer(stage, blob),
+            false => Ok(None),
+        }
+    }
+
     fn next_commit(&self, base: &View) -> PreparedCommit {
         let mut table = self.volume.lock();
         let (stamp, births) = table.counters.take_stamp(&base.heads, clock::now_ms());

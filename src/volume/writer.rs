@@ -4,6 +4,7 @@
 use super::VolumeResult;
 use super::chain::PreparedCommit;
 use super::view::View;
+use crate::base::id::Oid;
 use crate::storage::git::objects::MemoryStore;
 
 /// Makes commits on the local branch.
@@ -28,6 +29,10 @@ pub(super) trait CommitWriter {
         stage: &MemoryStore,
         new: PreparedCommit,
     ) -> VolumeResult<()>;
+
+    /// If `blob` is a git-lfs pointer whose content this node has, stages the content's manifest and
+    /// returns the manifest head.
+    fn resolve_lfs_pointer(&self, stage: &MemoryStore, blob: &Oid) -> VolumeResult<Option<Oid>>;
 
     /// Syncs admitted heads, writes journal-only objects to a pack, and updates the git refs.
     fn flush_held(&mut self) -> VolumeResult<()>;

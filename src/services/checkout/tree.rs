@@ -73,7 +73,7 @@ impl VolumeCheckout {
         retries: bool,
         stop: &CancellationToken,
     ) {
-        let view = self.volume.view_between_pushes();
+        let view = self.volume.view();
         // Each path comes with whether everything below it is visited too.
         let mut due: BTreeMap<VolumePath, bool> = match &self.shown {
             Some((old, _)) if old.state == view.state => BTreeMap::new(),

@@ -1,8 +1,8 @@
 //! Turns a commit pushed to the default branch into records and into the next content commit.
 
 use super::ReceiverSession;
-use crate::base::id::{BranchId, FileId, Oid};
-use crate::base::stamp::{Dot, Stamp};
+use crate::base::id::{BranchId, Oid};
+use crate::base::stamp::Stamp;
 use crate::model::merge::git_import::{self, ImportedChanges};
 use crate::model::merge::retarget::retarget;
 use crate::model::merge::unrecorded::UnrecordedCommits;
@@ -34,8 +34,7 @@ pub(super) struct BranchUpdate {
 
 impl ReceiverSession<'_> {
     /// Applies the update to `next`, which starts as a commit without changes on `view`.
-    /// Adds the changes of the marker refs to `markers`. Returns the written files, which may be
-    /// git-lfs pointers.
+    /// Adds the changes of the marker refs to `markers`.
     pub(super) fn import(
         &self,
         update: &BranchUpdate,
@@ -43,13 +42,17 @@ impl ReceiverSession<'_> {
         stage: &MemoryStore,
         next: &mut PreparedCommit,
         markers: &mut Vec<RecordChange>,
-    ) -> VolumeResult<Vec<(FileId, Dot, Oid)>> {
-        let ImportedChanges { changes, refused } = self.file_changes(update, view, stage)?;
+    ) -> VolumeResult<()> {
+        let ImportedChanges {
+            mut changes,
+            refused,
+        } = self.file_changes(update, view, stage)?;
         if let Some(path) = refused.first() {
             return Err(VolumeError::PushedName(
                 String::from_utf8_lossy(path).into(),
             ));
         }
+        let large_files = self.resolve_lfs_pointers(stage, &mut changes)?;
         next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
@@ -66,6 +69,8 @@ impl ReceiverSession<'_> {
                 let real = (next.stamp, next.content);
                 pusher_state = Some(self.store_pusher_state(update, view, stage, &changes, real)?);
             }
+        } else {
+            next.keep_blobs(view, stage, &large_files)?;
         }
         let refs = &self.store.ref_table(view)?.stored;
         markers.push(refs.replace_all(PUSHED, Some(update.commit)));
@@ -74,9 +79,28 @@ impl ReceiverSession<'_> {
             let note = note_replaced(self.store.graph(stage), refs, view.commit, update.commit)?;
             markers.push(refs.replace_all(REPLACED, Some(note)));
         }
-        let written = changes.iter().filter(|c| c.kind() == Some(FileKind::File));
-        let files = written.filter_map(|c| Some((c.id()?, next.stamp.dot(), c.blob()?)));
-        Ok(files.collect())
+        Ok(())
+    }
+
+    /// Turns the git-lfs pointers whose content this node has into large files, so that no folder
+    /// ever shows such a pointer. Returns the affected changes. Their blob in the tree stays the same.
+    fn resolve_lfs_pointers(
+        &self,
+        stage: &MemoryStore,
+        changes: &mut [RecordChange],
+    ) -> VolumeResult<Vec<RecordChange>> {
+        let mut resolved = Vec::new();
+        for change in changes {
+            if let RecordChange::Create { kind, blob, .. } | RecordChange::Write { kind, blob, .. } =
+                change
+                && *kind == FileKind::File
+                && let Some(head) = self.writer.resolve_lfs_pointer(stage, blob)?
+            {
+                (*kind, *blob) = (FileKind::Large, head);
+                resolved.push(change.clone());
+            }
+        }
+        Ok(resolved)
     }
 
     /// Returns what the pusher changed, as changes that apply to both the base and `view`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::PushReceiver;
 use super::positions::ClientPositions;
-use crate::base::id::{FileId, Oid};
+use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
 use crate::model::record::commit as record_commit;
@@ -17,8 +17,6 @@ use crate::volume::view::View;
 /// What the volume's thread remembers between pushes.
 #[derive(Debug, Default)]
 pub(super) struct PushState {
-    /// The files that the last push wrote.
-    pub(super) written: Vec<(FileId, Dot, Oid)>,
     pub(super) records: ContentIndex,
     pub(super) clients: ClientPositions,
     pub(super) lineage: LineageCache,
