@@ -177,3 +177,34 @@ fn credentials_reach_the_server_and_nothing_else() {
             .success()
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_pull_with_a_name_that_no_folder_can_show_is_reported() {
+    let (lab, port) = (TestCluster::new(), free_port());
+    let (node, _server) = (lab.first("n1"), server_repository(&lab, "main"));
+    let outsider = init(lab.path("outsider"));
+    commit_file(&outsider, "short", "1\n");
+    let (blob, long) = (git(&outsider, &["rev-parse", ":short"]), "x".repeat(256));
+    let send = |update: &[&str]| {
+        git(&outsider, &[&["update-index"], update].concat());
+        git(&outsider, &["commit", "-qm", "x"]);
+        git(
+            &outsider,
+            &["push", "-q", "../server/a.git", "HEAD:refs/heads/main"],
+        );
+    };
+    send(&[
+        "--add",
+        "--cacheinfo",
+        &format!("100644,{},{long}", blob.trim()),
+    ]);
+    let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
+    add_mirror(
+        &node,
+        &[&format!("git://127.0.0.1:{port}/a.git"), "--pull", FAST],
+    );
+    wait_for_mirror(&node, "failing", "at most 255 bytes");
+    send(&["--force-remove", &long]);
+    node.wait_for("short", "1\n");
+}

@@ -1,5 +1,6 @@
 //! Tests of SSH with stock clients: git, git-lfs, sftp, scp, sshfs, rclone and restic.
 
+mod combined;
 mod forced;
 mod git;
 mod limits;

@@ -131,3 +131,32 @@ fn rclone_and_restic_store_and_verify_backups() {
     restic restore latest --target restored && diff -r tree restored/tree"#;
     client.run(&node, &format!("{TREE}{script}"));
 }
+
+#[needs::fuse]
+#[test]
+fn a_close_loses_neither_its_own_bytes_nor_those_of_others() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client
+        .node(&lab, "n1")
+        .args(["--before-accept", super::REFUSE_PROGRAMS])
+        .start();
+    lab.mount_point("sshfs");
+    let script = r#"
+    sshfs -F ~/config node:/cell ../sshfs >/dev/null 2>&1
+    for size in 300K 6M; do
+        head -c $size /dev/urandom >tail && echo first >"$FOLDER/$size" && sync "$FOLDER/$size"
+        exec 3>>../sshfs/$size
+        echo other >>"$FOLDER/$size" && sync "$FOLDER/$size" && cat tail >&3 && exec 3>&-
+        { echo first; echo other; cat tail; } >expected && soon cmp -s expected "$FOLDER/$size"
+    done
+
+    printf 'aaaa\0' >"$FOLDER/data" && sync "$FOLDER/data" && exec 3<>../sshfs/data
+    printf 'aabb\0' >"$FOLDER/data" && sync "$FOLDER/data" && printf cc >&3 && exec 3>&-
+    soon grep -q ccaa "$FOLDER/data" && soon bash -c 'grep -q aabb "$FOLDER"/data.conflict-*'
+
+    echo program >../sshfs/a.exe
+    fails '' dd if=expected of=../sshfs/b.exe conv=fsync && umount ../sshfs"#;
+    client.run(&node, script);
+    assert!(node.log().contains("an SFTP upload is not stored"));
+}

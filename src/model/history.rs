@@ -40,7 +40,7 @@ pub mod restore;
 pub mod snapshot;
 mod spec;
 mod timeline;
-mod version;
+pub(crate) mod version;
 
 pub use error::HistoryError;
 

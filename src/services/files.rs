@@ -26,6 +26,7 @@ mod link;
 mod objects;
 mod operation;
 mod paths;
+mod spool;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -126,19 +127,20 @@ impl Files {
         Ok(names)
     }
 
-    /// Steps 1 and 2 of a write whose content arrives in any order. Returns the file that a
-    /// [`FileDraft`] collects the content in. [`Self::write`] repeats the steps.
-    pub(crate) async fn begin_draft(
+    /// Steps 1 and 2 of a write whose content a [`FileDraft`] collects. [`Self::write`] repeats them.
+    pub(crate) fn check_draft(&self, call: &FilesCall, path: &VolumePath) -> FilesResult<()> {
+        let client = (&call.credentials, AccessRights::Write);
+        self.check_scope(client, &call.volume, [path])?;
+        self.backend.check_write(call.demand.level)
+    }
+
+    /// Like [`Self::check_draft`], and returns a temporary file for a long draft.
+    pub(crate) async fn create_spool(
         &self,
         call: &mut FilesCall,
         path: &VolumePath,
     ) -> FilesResult<NamedTempFile> {
-        self.check_scope(
-            (&call.credentials, AccessRights::Write),
-            &call.volume,
-            [path],
-        )?;
-        self.backend.check_write(call.demand.level)?;
+        self.check_draft(call, path)?;
         self.backend.create_upload(&call.volume).await
     }
 

@@ -57,6 +57,19 @@ pub enum PathEdit {
         /// Whether a file may replace a file at `to`.
         overwrites: bool,
     },
+    /// Like [`Self::Write`], for content that was derived from the version with this tag. A newer
+    /// version is not replaced: the two are merged or conflict, like the edits of two nodes.
+    Revise(WriteAttributes, String),
+    /// Moves an entry to this path as rename(2) does, so a directory replaces an empty directory.
+    Rename(VolumePath),
+}
+
+impl PathEdit {
+    /// Returns whether content travels beside the change.
+    #[must_use]
+    pub fn has_content(&self) -> bool {
+        matches!(self, Self::Write(_) | Self::Revise(..))
+    }
 }
 
 /// The attributes that a write sets. The others stay as they are, or get their defaults.
@@ -110,7 +123,7 @@ impl PathChange {
     #[must_use]
     pub fn destination(&self) -> Option<&VolumePath> {
         match &self.edit {
-            PathEdit::Transfer { to, .. } => Some(to),
+            PathEdit::Transfer { to, .. } | PathEdit::Rename(to) => Some(to),
             _ => None,
         }
     }

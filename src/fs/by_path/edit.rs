@@ -19,6 +19,7 @@ use crate::fs::xattr::CAPABILITY;
 use crate::fs::{acl, patches};
 use crate::model::history::change_time::change_time;
 use crate::model::history::snapshot::SnapshotEntry;
+use crate::model::history::version::parse_tag;
 use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
 use crate::model::merge::visible;
@@ -193,10 +194,11 @@ impl EditPlanner<'_> {
             self.set_attributes(path, (&root.dirs, &root.xattrs), attributes)?;
             return Ok((false, "Change attributes".to_owned()));
         }
-        let creates = matches!(
-            change.edit,
-            PathEdit::Write(_) | PathEdit::MakeDirectory(_) | PathEdit::MakeLink(_)
-        );
+        let creates = change.edit.has_content()
+            || matches!(
+                change.edit,
+                PathEdit::MakeDirectory(_) | PathEdit::MakeLink(_)
+            );
         let target = self.locate(path, creates)?;
         let source = target.as_ref().and_then(|it| it.entry.clone());
         let IntentContext { src, state } = self.context;
@@ -205,7 +207,7 @@ impl EditPlanner<'_> {
         let missing = || PathRefusal::NotFound(path.clone());
         let target = target.ok_or_else(missing)?;
         match &change.edit {
-            PathEdit::Write(attributes) => {
+            PathEdit::Write(attributes) | PathEdit::Revise(attributes, _) => {
                 let content = match content {
                     NewContent::Large(head) => (FileKind::Large, head),
                     NewContent::Bytes(bytes) => {
@@ -213,7 +215,10 @@ impl EditPlanner<'_> {
                         (FileKind::File, blob.map_err(VolumeError::from)?)
                     }
                 };
-                let (id, xattrs) = self.write(path, &target, content, 0o666)?;
+                let (id, xattrs) = match &change.edit {
+                    PathEdit::Revise(_, tag) => self.revise(path, &target, content, tag)?,
+                    _ => self.write(path, &target, content, 0o666)?,
+                };
                 self.set_attributes(path, (&[id], &xattrs), attributes)?;
                 Ok((source.is_none(), format!("Write {}", target.name)))
             }
@@ -273,6 +278,19 @@ impl EditPlanner<'_> {
                 }
                 let verb = if *is_copy { "Copy" } else { "Move" };
                 let message = format!("{verb} to {}", destination.name);
+                Ok((destination.entry.is_none(), message))
+            }
+            PathEdit::Rename(to) => {
+                let source = source.ok_or_else(missing)?;
+                if to.starts_with(path) {
+                    return Err(PathRefusal::IntoItself(path.clone()).into());
+                }
+                let destination = self.locate(to, true)?.ok_or_else(missing)?;
+                if let Some(old) = &destination.entry {
+                    self.check_replaceable(to, old, &source)?;
+                }
+                self.rename(&source, &destination)?;
+                let message = format!("Move to {}", destination.name);
                 Ok((destination.entry.is_none(), message))
             }
         }
@@ -442,6 +460,32 @@ impl EditPlanner<'_> {
         Ok((new.dirs[0], new.xattrs))
     }
 
+    /// Like [`Self::write`], but a version that `tag` does not name stays beside the new one.
+    fn revise(
+        &mut self,
+        path: &VolumePath,
+        target: &EditTarget,
+        content: TypedBlob,
+        tag: &str,
+    ) -> PathResult<(FileId, Xattrs)> {
+        let seen = parse_tag(tag).unwrap_or_default();
+        let changed = target.entry.as_ref().filter(|old| {
+            old.kind != FileKind::Dir && old.versions.iter().any(|it| !seen.contains(&it.content))
+        });
+        let Some(old) = changed else {
+            return self.write(path, target, content, 0o666);
+        };
+        if !intent::is_plain_file(old) {
+            // Two files with one name conflict too, and the other names keep their content.
+            let new = self.create((&target.parent, &target.name), content, 0o666);
+            return Ok((new.dirs[0], new.xattrs));
+        }
+        self.changes
+            .push(RecordChange::write(old.id(), seen, content));
+        self.note_write(old.id(), old, Vec::new());
+        Ok((old.id(), old.xattrs.clone()))
+    }
+
     /// Gives new content to a file, which keeps its attributes except for privileges.
     fn overwrite(&mut self, old: &VisibleEntry, content: TypedBlob) -> PathResult<FileId> {
         // Equal content is a new version too, so that it outranks an earlier concurrent write.
@@ -450,10 +494,17 @@ impl EditPlanner<'_> {
         let id = written_file.and_then(RecordChange::id);
         let id = id.unwrap_or_else(|| old.id());
         let is_same_file = old.versions.iter().any(|version| version.id == id);
-        let mut fields = match is_same_file {
+        let fields = match is_same_file {
             true => Vec::new(),
             false => intent::attributes_of(old),
         };
+        self.changes.extend(written);
+        self.note_write(id, old, fields);
+        Ok(id)
+    }
+
+    /// Sets `fields` of a written file, then its time, and removes its privileges.
+    fn note_write(&mut self, id: FileId, old: &VisibleEntry, mut fields: Vec<MetadataUpdate>) {
         fields.push(MetadataUpdate::SetMtime(self.now));
         if old.mode & SET_IDS != 0 {
             fields.push(MetadataUpdate::SetMode(old.mode & !SET_IDS));
@@ -461,9 +512,7 @@ impl EditPlanner<'_> {
         if old.xattrs.contains_key(CAPABILITY) {
             fields.push(patches::set_xattr(CAPABILITY, None));
         }
-        self.changes.extend(written);
         self.set_fields(id, fields);
-        Ok(id)
     }
 
     fn children(&self, dir: &VisibleEntry) -> PathResult<Vec<VisibleEntry>> {
@@ -492,6 +541,22 @@ impl EditPlanner<'_> {
             (self.changes).extend(intent::delete_in_batch(self.context, entry, &versions)?);
         }
         Ok(())
+    }
+
+    /// Fails unless rename(2) would let `source` replace `old`, which is at `path`.
+    fn check_replaceable(
+        &self,
+        path: &VolumePath,
+        old: &VisibleEntry,
+        source: &VisibleEntry,
+    ) -> PathResult<()> {
+        let refusal = match (old.kind == FileKind::Dir, source.kind == FileKind::Dir) {
+            (true, false) => PathRefusal::IsDirectory,
+            (false, true) => PathRefusal::Exists,
+            (true, true) if !self.children(old)?.is_empty() => PathRefusal::NotEmpty,
+            _ => return Ok(()),
+        };
+        Err(refusal(path.clone()).into())
     }
 
     fn rename(&mut self, source: &VisibleEntry, to: &EditTarget) -> PathResult<()> {

@@ -293,3 +293,51 @@ fn the_largest_batch_fits_one_commit() {
     assert_eq!(volume.commits(), 1);
     assert_eq!(volume.stat("49/9999").description.size, 4);
 }
+
+#[test]
+fn a_revision_replaces_only_the_version_that_it_has_seen() {
+    let volume = TestVolume::with(vec![write("a", "1")]);
+    let revise = |tag: &str, text| {
+        let edit = PathEdit::Revise(WriteAttributes::default(), tag.to_owned());
+        volume.edit(vec![change("a", edit, text)]).unwrap();
+    };
+    let first = volume.stat("a").description.etag;
+    revise(&first, "2");
+    assert_eq!(volume.files(), ["a=2"]);
+    revise(&first, "3");
+    let files = volume.files();
+    assert!(
+        matches!(&files[..], [a, copy] if a == "a=3" && copy.ends_with("=2")),
+        "{files:?}"
+    );
+}
+
+#[test]
+fn a_rename_replaces_an_empty_directory_in_one_commit() {
+    let volume = TestVolume::with(vec![
+        write("a/f", "1"),
+        write("full/g", "2"),
+        change(
+            "empty",
+            PathEdit::MakeDirectory(WriteAttributes::default()),
+            "",
+        ),
+    ]);
+    let rename = |from, to| volume.edit(vec![change(from, PathEdit::Rename(path(to)), "")]);
+    let before = volume.commits();
+    assert_eq!(
+        rename("a", "full"),
+        Err(PathRefusal::NotEmpty(path("full")))
+    );
+    assert_eq!(
+        rename("a", "full/g"),
+        Err(PathRefusal::Exists(path("full/g")))
+    );
+    assert_eq!(
+        rename("a/f", "empty"),
+        Err(PathRefusal::IsDirectory(path("empty")))
+    );
+    assert_eq!(rename("a", "empty"), Ok(vec![false]));
+    assert_eq!(volume.commits(), before + 1);
+    assert_eq!(volume.files(), ["empty/f=1", "full/g=2"]);
+}

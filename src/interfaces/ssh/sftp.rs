@@ -5,7 +5,7 @@
 //!
 //! Invariant: a session answers its requests one after the other, so each sees the effects of all earlier ones.
 
-mod append;
+mod base;
 mod handles;
 mod open_file;
 mod tree;
@@ -250,7 +250,7 @@ impl SftpSession<'_> {
     }
 
     async fn rename(&mut self, from: &[u8], to: &[u8], overwrites: bool) -> SftpResult<()> {
-        let ((from, moved), (to, taken)) = (
+        let ((from, _), (to, taken)) = (
             self.require(from, false).await?,
             self.resolve(to, false).await?,
         );
@@ -260,18 +260,11 @@ impl SftpSession<'_> {
         if taken.is_some() && !overwrites {
             return Err(SftpFailure::failed("the new name exists"));
         }
+        if taken.is_some_and(|it| it.is_directory()) && self.handles.has_unsaved_below(&to) {
+            return Err(SftpFailure::failed("the directory is not empty"));
+        }
         self.handles.save_path(&self.tree, &from).await?;
-        let replaced = taken.filter(|it| it.is_directory() && moved.is_directory());
-        if replaced.is_some() {
-            // The service replaces no directory. This removes only an empty one.
-            self.remove(&to.to_bytes(), true).await?;
-        }
-        if let Err(failure) = self.tree.rename(&from, &to, overwrites).await {
-            if let Some(replaced) = replaced {
-                self.tree.make_directory(&to, &replaced).await?;
-            }
-            return Err(failure);
-        }
+        self.tree.rename(&from, &to, overwrites).await?;
         self.handles.follow_rename(&from, &to);
         Ok(())
     }

@@ -37,7 +37,8 @@ impl SnapshotEntry {
     }
 }
 
-fn parse_tag(text: &str) -> Option<Vec<Dot>> {
+/// Returns the dots in a file's tag.
+pub(crate) fn parse_tag(text: &str) -> Option<Vec<Dot>> {
     let (dots, content) = text.trim_matches('"').split_once('_')?;
     let parse_dot = |dot: &str| {
         let (branch, seq) = dot.split_once('-').filter(|(it, _)| it.len() == 16)?;

@@ -1,6 +1,6 @@
 //! A file that a client reads and writes at any offsets, before it becomes one write of the service.
 //!
-//! Writes go to a temporary file. Old content is copied there only when the draft is finished, and only
+//! Writes go to a [`DraftSpool`]. Old content is copied there only when the draft is finished, and only
 //! where nothing was written, so a client that overwrites everything fetches none of it.
 //!
 //! Invariant: dropping a draft leaves nothing behind. All methods block.
@@ -8,15 +8,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use tempfile::NamedTempFile;
 
 use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
 use super::operation::StoredContent;
-use super::upload::{ReceivedBody, WRITEBACK_BYTES};
-use crate::base::sys::start_writeback;
+use super::spool::DraftSpool;
+use super::upload::ReceivedBody;
 
 /// Bytes per read of the old content.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -56,11 +55,10 @@ pub(crate) struct FileDraft {
     /// How much of the old content no truncation has removed.
     old_len: u64,
     len: u64,
-    /// Once present, it has the draft's length.
-    spool: Option<NamedTempFile>,
+    /// Has the written ranges, and all content from `old_len` on.
+    spool: DraftSpool,
     /// Tracked only below `old_len`; above, the spool has all content.
     written: WrittenRanges,
-    unflushed_bytes: u64,
 }
 
 impl FileDraft {
@@ -77,20 +75,14 @@ impl FileDraft {
         self.len
     }
 
-    pub(crate) fn is_writable(&self) -> bool {
-        self.spool.is_some()
+    /// Returns whether the draft needs [`Self::use_file`] before it changes or grows to `len`.
+    pub(crate) fn needs_file(&self, len: u64) -> bool {
+        self.spool.needs_file(len.max(self.len))
     }
 
-    /// Takes the file of [`super::Files::begin_draft`].
-    pub(crate) fn make_writable(&mut self, spool: NamedTempFile) -> FilesResult<()> {
-        spool.as_file().set_len(self.len)?;
-        self.spool = Some(spool);
-        Ok(())
-    }
-
-    fn spool(&self) -> FilesResult<&std::fs::File> {
-        let spool = self.spool.as_ref().map(NamedTempFile::as_file);
-        spool.ok_or_else(|| FilesError::failed("the file is not open for writing"))
+    /// Takes the file of [`super::Files::create_spool`].
+    pub(crate) fn use_file(&mut self, file: NamedTempFile) -> FilesResult<()> {
+        Ok(self.spool.move_to(file)?)
     }
 
     /// Reads `max_len` bytes, or fewer at the end of the file.
@@ -107,9 +99,7 @@ impl FileDraft {
                 } else {
                     end
                 };
-                let mut piece = vec![0; to_usize(stop - at)];
-                self.spool()?.read_exact_at(&mut piece, at)?;
-                piece.into()
+                self.spool.read(at, to_usize(stop - at))?
             };
             at += piece.len() as u64;
             pieces.push(piece);
@@ -144,16 +134,11 @@ impl FileDraft {
         if bytes.is_empty() {
             return Ok(());
         }
-        self.spool()?.write_all_at(bytes, at)?;
+        self.spool.write(at, bytes)?;
         if at < self.old_len {
             self.written.insert(at..end);
         }
         self.len = self.len.max(end);
-        self.unflushed_bytes += bytes.len() as u64;
-        if self.unflushed_bytes >= WRITEBACK_BYTES {
-            let start = end.saturating_sub(std::mem::take(&mut self.unflushed_bytes));
-            start_writeback(self.spool()?, start..end);
-        }
         Ok(())
     }
 
@@ -161,7 +146,7 @@ impl FileDraft {
         if len > CONTENT_BYTES_MAX {
             return Err(FilesError::ContentTooLong);
         }
-        self.spool()?.set_len(len)?;
+        self.spool.set_size(len)?;
         (self.len, self.old_len) = (len, self.old_len.min(len));
         Ok(())
     }
@@ -173,7 +158,7 @@ impl FileDraft {
                 (true, run_end) => run_end,
                 (false, run_end) => {
                     let piece = self.read_old(at..run_end.min(self.old_len))?;
-                    self.spool()?.write_all_at(&piece, at)?;
+                    self.spool.write(at, &piece)?;
                     at + piece.len() as u64
                 }
             };
@@ -182,12 +167,27 @@ impl FileDraft {
         Ok(())
     }
 
+    /// Returns the content from `start` on, which must lie behind the old content. The result
+    /// outlives the draft.
+    pub(crate) fn share_tail(&self, start: u64) -> FilesResult<StoredContent> {
+        Ok(self.spool.share(start..self.len)?)
+    }
+
+    /// Appends content.
+    pub(crate) fn append(&mut self, content: StoredContent) -> FilesResult<()> {
+        let mut source = Self::new(content);
+        let start = self.len;
+        while self.len - start < source.len {
+            let piece = source.read(self.len - start, BLOCK_BYTES)?;
+            self.write(self.len, &piece)?;
+        }
+        Ok(())
+    }
+
     /// Returns the whole content for [`super::Files::write`], and leaves the draft empty.
     pub(crate) fn finish(&mut self) -> FilesResult<ReceivedBody> {
         self.copy_old_content()?;
-        let Self { spool, len, .. } = std::mem::take(self);
-        let body = spool.map(|spool| ReceivedBody::Spooled(spool.into_temp_path(), len));
-        body.ok_or_else(|| FilesError::failed("the file is not open for writing"))
+        Ok(std::mem::take(self).spool.finish()?)
     }
 }
 
@@ -205,8 +205,11 @@ mod tests {
             let rng = &mut fastrand::Rng::with_seed(seed);
             let mut model: Vec<u8> = (0..rng.usize(..200)).map(|_| rng.u8(1..)).collect();
             let mut draft = FileDraft::new(StoredContent::Buffered(model.clone().into()));
-            draft.make_writable(NamedTempFile::new().unwrap()).unwrap();
-            for _ in 0..rng.usize(..20) {
+            let moves_at = rng.usize(..30);
+            for step in 0..rng.usize(..20) {
+                if step == moves_at {
+                    draft.use_file(NamedTempFile::new().unwrap()).unwrap();
+                }
                 let (at, len) = (rng.usize(..250), rng.usize(1..40));
                 if rng.u8(..6) == 0 {
                     model.resize(at, 0);
@@ -221,18 +224,54 @@ mod tests {
                 let expected = &model[at.min(model.len())..(at + len).min(model.len())];
                 assert_eq!(draft.read(at as u64, len).unwrap(), expected, "seed {seed}");
             }
-            let Ok(ReceivedBody::Spooled(path, len)) = draft.finish() else {
-                panic!("no file");
-            };
-            assert_eq!(len, model.len() as u64);
-            assert_eq!(std::fs::read(path).unwrap(), model, "seed {seed}");
+            let body = draft.finish().unwrap();
+            assert_eq!(body.size(), model.len() as u64);
+            assert_eq!(content_of(body), model, "seed {seed}");
+        }
+    }
+
+    /// Also checks the chunks that a body comes with.
+    fn content_of(body: ReceivedBody) -> Vec<u8> {
+        match body {
+            ReceivedBody::Buffered(bytes) => bytes,
+            ReceivedBody::Spooled(path, _) => std::fs::read(path).unwrap(),
+            ReceivedBody::Chunked(path, chunks) => {
+                let file = std::fs::File::open(&path).unwrap();
+                assert_eq!(
+                    chunks,
+                    crate::storage::chunk::cut::chunk_file(&file).unwrap()
+                );
+                std::fs::read(path).unwrap()
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_file_that_was_written_in_order_comes_with_chunks() {
+        type LastStep = fn(&mut FileDraft) -> FilesResult<()>;
+        let steps: [(bool, LastStep); 5] = [
+            (true, |it| it.write(it.size(), b"end")),
+            (true, |it| it.set_size(it.size())),
+            (false, |it| it.write(5, b"again")),
+            (false, |it| it.write(it.size() + 1, b"after a hole")),
+            (false, |it| it.set_size(1000)),
+        ];
+        for (has_chunks, step) in steps {
+            let mut draft = FileDraft::default();
+            draft.write(0, b"in memory").unwrap();
+            draft.use_file(NamedTempFile::new().unwrap()).unwrap();
+            draft.write(9, &testkit::noise(1, 5 << 20)).unwrap();
+            step(&mut draft).unwrap();
+            let expected = draft.read(0, 6 << 20).unwrap();
+            let body = draft.finish().unwrap();
+            assert_eq!(matches!(body, ReceivedBody::Chunked(..)), has_chunks);
+            assert!(content_of(body) == expected);
         }
     }
 
     #[test]
     fn offsets_beyond_the_limit_are_refused() {
         let mut draft = FileDraft::default();
-        draft.make_writable(NamedTempFile::new().unwrap()).unwrap();
         assert_eq!(draft.write(u64::MAX, b"x"), Err(FilesError::ContentTooLong));
         assert_eq!(draft.set_size(u64::MAX), Err(FilesError::ContentTooLong));
         assert_eq!(draft.read(u64::MAX, 10), Ok(Bytes::new()));

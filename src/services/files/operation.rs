@@ -171,13 +171,13 @@ impl<'a> WritePart<'a> {
 
     fn of_path(change: &'a PathChange) -> Self {
         let action = match change.edit {
-            PathEdit::Write(_) => "put",
+            PathEdit::Write(_) | PathEdit::Revise(..) => "put",
             PathEdit::MakeDirectory(_) => "mkdir",
             PathEdit::MakeLink(_) => "symlink",
             PathEdit::SetAttributes(_) => "attributes",
             PathEdit::Delete { .. } => "delete",
             PathEdit::Transfer { is_copy: true, .. } => "copy",
-            PathEdit::Transfer { .. } => "rename",
+            PathEdit::Transfer { .. } | PathEdit::Rename(_) => "rename",
         };
         let subject = FilesSubject::Path(&change.path);
         Self::new(action, subject, change.destination())

@@ -88,9 +88,9 @@ impl FilesStore {
         let (creates_volume, removes_source) = match batch.as_slice() {
             [(only, _)] => match only.edit {
                 PathEdit::MakeDirectory(_) => (only.path.is_root(), false),
-                PathEdit::Delete { .. } | PathEdit::Transfer { is_copy: false, .. } => {
-                    (false, true)
-                }
+                PathEdit::Delete { .. }
+                | PathEdit::Transfer { is_copy: false, .. }
+                | PathEdit::Rename(_) => (false, true),
                 _ => (false, false),
             },
             _ => (false, false),
@@ -103,10 +103,7 @@ impl FilesStore {
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
         let thresholds = volume.large_thresholds(&paths)?;
         for ((change, body), threshold) in batch.into_iter().zip(thresholds) {
-            let (is_write, to) = (
-                matches!(change.edit, PathEdit::Write(_)),
-                change.destination(),
-            );
+            let (is_write, to) = (change.edit.has_content(), change.destination());
             // A lazy rename or copy does not examine the large files that it concerns.
             let counts_content = is_write || level.waits() && to.is_some();
             results.push((to.unwrap_or(&change.path).clone(), counts_content));
@@ -167,12 +164,15 @@ impl FilesStore {
     ) -> FilesResult<NewContent> {
         if body.size() > threshold {
             let index = self.volumes.large_file_index(volume)?;
-            let head = index.add_expecting(self.spool(volume, body)?, None)?;
+            let head = match body {
+                ReceivedBody::Chunked(file, chunks) => index.add_chunked(file, &chunks)?,
+                body => index.add_expecting(self.spool(volume, body)?, None)?,
+            };
             return Ok(NewContent::Large(head_id(&head)));
         }
         Ok(NewContent::Bytes(match body {
             ReceivedBody::Buffered(bytes) => bytes,
-            ReceivedBody::Spooled(file, _) => std::fs::read(file)?,
+            ReceivedBody::Spooled(file, _) | ReceivedBody::Chunked(file, _) => std::fs::read(file)?,
         }))
     }
 }

@@ -140,7 +140,7 @@ impl FilesStore {
     /// Returns a body as a file in the volume's directory for uploads. Blocking.
     pub(super) fn spool(&self, volume: &Arc<Volume>, body: ReceivedBody) -> FilesResult<TempPath> {
         match body {
-            ReceivedBody::Spooled(path, _) => Ok(path),
+            ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _) => Ok(path),
             ReceivedBody::Buffered(bytes) => self.write_temp_file(volume.name(), &bytes),
         }
     }
@@ -191,7 +191,7 @@ impl FilesBackend for Arc<FilesStore> {
 
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()> {
         let (volume, mut writes) = (self.volume(volume)?, all.to_vec());
-        writes.retain(|change| matches!(change.edit, PathEdit::Write(_)));
+        writes.retain(|change| change.edit.has_content());
         let check = move |store: &FilesStore| {
             writes.iter().try_for_each(|it| {
                 let reader =
@@ -216,7 +216,9 @@ impl FilesBackend for Arc<FilesStore> {
         it.size = body.map(ReceivedBody::size);
         it.content = match body {
             None => None,
-            Some(ReceivedBody::Spooled(path, _)) => Some(path.to_path_buf()),
+            Some(ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _)) => {
+                Some(path.to_path_buf())
+            }
             Some(ReceivedBody::Buffered(bytes)) => {
                 let (volume, bytes) = (it.volume.clone(), bytes.clone());
                 copy = (self.on_disk(move |store| store.write_temp_file(&volume, &bytes))).await?;

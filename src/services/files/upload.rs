@@ -15,6 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
+use crate::storage::chunk::ChunkedFile;
 
 /// Buffers between the client and the disk.
 const QUEUED_BUFFERS: usize = 16;
@@ -47,6 +48,8 @@ pub(crate) enum ReceivedBody {
     Buffered(Vec<u8>),
     /// A temporary file without writers, and its length.
     Spooled(TempPath, u64),
+    /// Such a file whose chunks and hash are known already.
+    Chunked(TempPath, ChunkedFile),
 }
 
 #[async_trait]
@@ -115,6 +118,7 @@ impl ReceivedBody {
         match self {
             Self::Buffered(bytes) => bytes.len() as u64,
             Self::Spooled(_, len) => *len,
+            Self::Chunked(_, chunks) => chunks.len,
         }
     }
 
@@ -122,7 +126,7 @@ impl ReceivedBody {
     pub(crate) fn replay(&self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
         Ok(match self {
             Self::Buffered(bytes) => stream::iter([Ok(bytes.clone().into())]).boxed(),
-            Self::Spooled(path, _) => {
+            Self::Spooled(path, _) | Self::Chunked(path, _) => {
                 let file = tokio::fs::File::from_std(std::fs::File::open(path)?);
                 ReaderStream::with_capacity(file, READ_BYTES).boxed()
             }

@@ -10,6 +10,7 @@
 //! Memory: three 3 MiB buffers plus a remainder, at most 10 MiB. Threads: the calling thread reads,
 //! splits and hashes chunks while a scoped thread computes the file's SHA-256.
 
+mod growing;
 mod prefix_hashes;
 
 use std::fs::File;
@@ -22,6 +23,7 @@ use fastcdc::v2020::{Normalization, select_masks};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
+pub(crate) use self::growing::GrowingFileChunker;
 use self::prefix_hashes::ResumingHasher;
 use super::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET};
 use super::{ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256};

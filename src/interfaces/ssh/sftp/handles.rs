@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::append::AppendBase;
+use super::base::DraftBase;
 use super::open_file::{OpenSftpFile, set_saved_attributes, to_write_attributes};
 use super::tree::{SftpPath, SftpTree, UMASK, require_absence};
 use super::wire::{SftpAttributes, SftpFailure, SftpResult, open_flag};
@@ -136,7 +136,9 @@ impl HandleTable {
                 has(open_flag::APPEND) && !has(open_flag::TRUNCATE | open_flag::EXCLUSIVE);
             let is_full = |_| SftpFailure::failed("the node has too many open files");
             let file = OpenSftpFile {
-                path: Some(path),
+                path: Some(path.clone()),
+                opened_at: path,
+                base: DraftBase::new(tag, content.size(), may_append),
                 draft: Arc::new(Mutex::new(FileDraft::new(content))),
                 found: found.unwrap_or_default(),
                 attributes: WriteAttributes {
@@ -151,7 +153,6 @@ impl HandleTable {
                 } else {
                     RequestConditions::default()
                 },
-                base: may_append.then(|| AppendBase::new(tag)),
                 is_shared: key != handle
                     || found.is_none()
                     || has(open_flag::WRITE | open_flag::TRUNCATE),
@@ -161,7 +162,7 @@ impl HandleTable {
             };
             if file.is_shared {
                 // A client that may not write learns that before it sends anything.
-                file.make_writable(tree).await?;
+                tree.check_draft(&file.opened_at)?;
             }
             self.files.insert(key, file);
         } else if let Some(file) = self
@@ -169,7 +170,7 @@ impl HandleTable {
             .get_mut(&key)
             .filter(|_| has(open_flag::TRUNCATE))
         {
-            file.modify(tree, |draft| draft.set_size(0)).await?;
+            file.set_size(tree, 0).await?;
         }
         let creates = found.is_none() || has(open_flag::TRUNCATE);
         let flags = flags | if creates { open_flag::WRITE } else { 0 };
@@ -201,11 +202,8 @@ impl HandleTable {
             return Err(unknown_handle());
         }
         match flags & open_flag::APPEND {
-            0 => {
-                file.modify(tree, move |draft| draft.write(at, &bytes))
-                    .await
-            }
-            _ => file.append(tree, bytes).await,
+            0 => file.write(tree, at, bytes).await,
+            _ => file.append(tree, StoredContent::Buffered(bytes)).await,
         }
     }
 

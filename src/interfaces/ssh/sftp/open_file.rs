@@ -7,16 +7,16 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::append::AppendBase;
+use super::base::DraftBase;
 use super::tree::{SftpPath, SftpTree};
 use super::wire::{SftpAttributes, SftpFailure, SftpResult};
 use crate::base::precondition::RequestConditions;
 use crate::base::sync::lock;
 use crate::fs::by_path::{CLIENT_MODE_BITS, PathEdit, WriteAttributes};
-use crate::services::files::{FileDraft, FilesResult};
+use crate::services::files::{FileDraft, FilesResult, StoredContent};
 use crate::services::tokens::now_s;
 
-/// An append gives up after other clients have come first this often.
+/// An append becomes a conflict after other clients have come first this often.
 const APPEND_ATTEMPTS_MAX: usize = 1000;
 
 /// A file with one or more handles.
@@ -29,8 +29,9 @@ pub(super) struct OpenSftpFile {
     /// What the next save sets.
     pub(super) attributes: WriteAttributes,
     pub(super) conditions: RequestConditions,
-    /// Present while all changes of the draft are appends.
-    pub(super) base: Option<AppendBase>,
+    pub(super) base: DraftBase,
+    /// Where a temporary file belongs, also after the file has lost its name.
+    pub(super) opened_at: SftpPath,
     /// Whether it was opened for writing, so that later opens of its path share it.
     pub(super) is_shared: bool,
     pub(super) is_unsaved: bool,
@@ -87,37 +88,50 @@ impl OpenSftpFile {
         Ok(done.map_err(SftpFailure::failed)??)
     }
 
-    pub(super) async fn make_writable(&self, tree: &SftpTree<'_>) -> SftpResult<()> {
-        if !lock(&self.draft).is_writable() {
-            let spool = tree
-                .begin_draft(self.path.as_ref().ok_or_else(SftpFailure::not_found)?)
-                .await?;
-            self.on_disk(|draft| draft.make_writable(spool)).await?;
-        }
-        Ok(())
-    }
-
-    /// Changes the content.
-    pub(super) async fn modify(
+    /// Changes the content, which then has at most `len` bytes unless it is longer already.
+    async fn change(
         &mut self,
         tree: &SftpTree<'_>,
+        len: u64,
         work: impl FnOnce(&mut FileDraft) -> FilesResult<()> + Send + 'static,
     ) -> SftpResult<()> {
         let done = async {
-            self.make_writable(tree).await?;
+            if lock(&self.draft).needs_file(len) {
+                let file = tree.create_spool(&self.opened_at).await?;
+                self.on_disk(|draft| draft.use_file(file)).await?;
+            }
             self.on_disk(work).await
         }
         .await;
-        (self.is_unsaved, self.attributes.modified_ns, self.base) = (true, None, None);
+        (self.is_unsaved, self.attributes.modified_ns) = (true, None);
         self.note_failure(done)
     }
 
-    pub(super) async fn append(&mut self, tree: &SftpTree<'_>, bytes: Bytes) -> SftpResult<()> {
-        let base = self.base.take().map(|it| it.with_more(&bytes));
-        self.modify(tree, move |draft| draft.write(draft.size(), &bytes))
-            .await?;
-        self.base = base;
-        Ok(())
+    pub(super) async fn write(
+        &mut self,
+        tree: &SftpTree<'_>,
+        at: u64,
+        bytes: Bytes,
+    ) -> SftpResult<()> {
+        self.base.note_edit();
+        let end = at.saturating_add(bytes.len() as u64);
+        self.change(tree, end, move |draft| draft.write(at, &bytes))
+            .await
+    }
+
+    pub(super) async fn set_size(&mut self, tree: &SftpTree<'_>, len: u64) -> SftpResult<()> {
+        self.base.note_edit();
+        self.change(tree, len, move |draft| draft.set_size(len))
+            .await
+    }
+
+    pub(super) async fn append(
+        &mut self,
+        tree: &SftpTree<'_>,
+        content: StoredContent,
+    ) -> SftpResult<()> {
+        let end = lock(&self.draft).size() + content.size();
+        self.change(tree, end, |draft| draft.append(content)).await
     }
 
     /// Begins the draft again from what the volume has now.
@@ -126,8 +140,8 @@ impl OpenSftpFile {
             Some(_) => tree.open(path).await.map(|it| (it.0, Some(it.1)))?,
             None => Default::default(),
         };
+        self.base = DraftBase::new(tag, content.size(), true);
         *lock(&self.draft) = FileDraft::new(content);
-        self.base = Some(AppendBase::new(tag));
         Ok(())
     }
 
@@ -135,24 +149,27 @@ impl OpenSftpFile {
     async fn commit(&mut self, tree: &SftpTree<'_>, path: &SftpPath) -> SftpResult<()> {
         let attributes = std::mem::take(&mut self.attributes);
         let asked = std::mem::take(&mut self.conditions);
-        for _ in 0..APPEND_ATTEMPTS_MAX {
-            let base = self.base.take();
-            let conditions = base
-                .as_ref()
-                .map_or_else(|| asked.clone(), AppendBase::conditions);
-            let change = (PathEdit::Write(attributes.clone()), conditions);
-            let body = self.on_disk(FileDraft::finish).await?;
-            let failure = match tree.change(path, change, body).await {
-                Err(failure) if failure.is_outdated => failure,
-                outcome => return outcome,
+        let mut attempts = 0;
+        loop {
+            let change = self.base.plan_commit(attributes.clone(), asked.clone());
+            let appended_from = self.base.appended_from();
+            let (appended, body) = self
+                .on_disk(move |draft| {
+                    let appended = appended_from.map(|start| draft.share_tail(start));
+                    Ok((appended.transpose()?, draft.finish()?))
+                })
+                .await?;
+            let appended = match (tree.change(path, change, body).await, appended) {
+                (Err(failure), Some(appended)) if failure.is_outdated => appended,
+                (outcome, _) => return outcome,
             };
-            let appended = base.and_then(AppendBase::into_appended).ok_or(failure)?;
             self.reload(tree, path).await?;
             self.append(tree, appended).await?;
+            attempts += 1;
+            if attempts == APPEND_ATTEMPTS_MAX {
+                self.base.give_up_appending();
+            }
         }
-        Err(SftpFailure::failed(
-            "other clients change the file too often",
-        ))
     }
 
     /// After a failure, the draft gives its disk space back.
@@ -171,7 +188,11 @@ impl OpenSftpFile {
         };
         self.found = self.describe();
         let mut saved = self.commit(tree, &path).await;
-        if saved.is_ok() && stays_open {
+        if let Err(failure) = &saved {
+            // sshfs tells its program nothing about a close that fails.
+            let (path, why) = (path.to_bytes(), failure.message());
+            tracing::warn!(path = ?String::from_utf8_lossy(&path), why, "an SFTP upload is not stored");
+        } else if stays_open {
             saved = self.reload(tree, &path).await;
         }
         self.is_unsaved = false;
@@ -185,7 +206,7 @@ impl OpenSftpFile {
     ) -> SftpResult<()> {
         let attributes = to_write_attributes(&asked)?;
         if let Some(size) = asked.size.filter(|size| *size != lock(&self.draft).size()) {
-            self.modify(tree, move |draft| draft.set_size(size)).await?;
+            self.set_size(tree, size).await?;
         }
         if self.is_unsaved || self.path.is_none() {
             self.attributes.mode = attributes.mode.or(self.attributes.mode);

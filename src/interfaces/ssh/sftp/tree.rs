@@ -237,14 +237,23 @@ impl<'a> SftpTree<'a> {
         Ok(entries)
     }
 
-    pub(super) async fn begin_draft(&self, path: &SftpPath) -> SftpResult<tempfile::NamedTempFile> {
+    /// Fails if the client may not write a file at the path.
+    pub(super) fn check_draft(&self, path: &SftpPath) -> SftpResult<()> {
         if path.0.len() < 2 {
             return Err(SftpFailure::denied(
                 "a file must be in a volume, such as /cell",
             ));
         }
+        let (call, path) = self.begin_call(path)?;
+        Ok(self.files.check_draft(&call, &path)?)
+    }
+
+    pub(super) async fn create_spool(
+        &self,
+        path: &SftpPath,
+    ) -> SftpResult<tempfile::NamedTempFile> {
         let (mut call, path) = self.begin_call(path)?;
-        Ok(self.files.begin_draft(&mut call, &path).await?)
+        Ok(self.files.create_spool(&mut call, &path).await?)
     }
 
     /// Commits one change durably.
@@ -318,15 +327,15 @@ impl<'a> SftpTree<'a> {
                 "nothing can be renamed into another volume: copy it",
             ));
         }
-        let (to, is_copy) = (self.begin_call(to)?.1, false);
-        self.edit(
-            from,
-            PathEdit::Transfer {
+        let to = self.begin_call(to)?.1;
+        let edit = match overwrites {
+            true => PathEdit::Rename(to),
+            false => PathEdit::Transfer {
                 to,
-                is_copy,
+                is_copy: false,
                 overwrites,
             },
-        )
-        .await
+        };
+        self.edit(from, edit).await
     }
 }

@@ -81,6 +81,10 @@ impl SftpFailure {
         }
     }
 
+    pub(super) fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Returns a line for standard error, because OpenSSH's clients show only the code.
     pub(super) fn explain(&self) -> Option<String> {
         (self.needs_explanation).then(|| format!("cellfs: {}\r\n", self.message.trim_end()))

@@ -58,22 +58,31 @@ impl LargeFileIndex {
         path: TempPath,
         expected: Option<Sha256>,
     ) -> Result<ManifestHead, LargeFileIndexError> {
-        let open = || File::open(&path).map_err(failed("read the received file"));
-        let chunked_file =
-            chunker::chunk_file(open()?).map_err(failed("read the received file"))?;
+        let chunked_file = File::open(&path).and_then(chunker::chunk_file);
+        let chunked_file = chunked_file.map_err(failed("read the received file"))?;
         if let Some(expected) = expected.filter(|expected| *expected != chunked_file.sha256) {
             return Err(LargeFileIndexError::HashMismatch(expected));
         }
+        self.add_chunked(path, &chunked_file)
+    }
+
+    /// Like [`Self::add`], for a file whose chunks the node has computed itself.
+    pub(crate) fn add_chunked(
+        &self,
+        path: TempPath,
+        chunked_file: &ChunkedFile,
+    ) -> Result<ManifestHead, LargeFileIndexError> {
         if chunked_file.len > LARGE_FILE_THRESHOLD {
-            return self.store_as_container(&chunked_file, path);
+            return self.store_as_container(chunked_file, path);
         }
+        let file = File::open(&path).map_err(failed("read the received file"))?;
         let _lease = self.volume.repo().lease();
-        let head = self.store_manifest(&chunked_file)?;
+        let head = self.store_manifest(chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
         self.volume.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
-        self.store_chunks(&open()?, &chunked_file)?;
+        self.store_chunks(&file, chunked_file)?;
         Ok(head)
     }
 

@@ -335,3 +335,25 @@ fn successive_versions_have_the_right_sha256() {
         );
     }
 }
+
+#[test]
+fn a_growing_file_gets_the_chunks_of_the_whole_file() {
+    for (seed, len) in [0, 1, 4 << 20, (4 << 20) + 1, 13_000_000]
+        .into_iter()
+        .enumerate()
+    {
+        let mut bytes = noise(seed as u64, len);
+        bytes[len / 2..len - len / 4].fill(0);
+        let (mut file, mut chunker) = (file_of(&[]), GrowingFileChunker::default());
+        let mut written = 0;
+        for piece in bytes.chunks(261_120) {
+            file.write_all(piece).unwrap();
+            written += piece.len() as u64;
+            chunker.advance(&file, written).unwrap();
+        }
+        assert_eq!(
+            chunker.finish(&file, written).unwrap(),
+            chunk_file(&file).unwrap()
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! SSH beside other features: a cut history, a drain, a wrong clock and a restricted volume.
+
+use super::SshClient;
+use crate::harness::TestCluster;
+
+#[needs::fuse]
+#[test]
+fn clients_keep_working_after_a_cut_of_the_history() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    let script = r#"
+    for n in 1 2 3; do echo "version $n" >f && batch 'put f cell/f'; done
+    "$CELLFS" retention --keep-within 1s --history
+    soon bash -c '"$CELLFS" gc; rm -rf a; git clone -q node:cell a && ! git -C a log -p | grep "version 1"'
+    cd a && cmp f ../f && echo pushed >f && git commit -q -a -m x && git push -q
+    batch 'get cell/f back' && cmp back f"#;
+    client.run(&node, script);
+}
+
+#[needs::fuse]
+#[test]
+fn uploads_to_a_node_with_a_wrong_clock_survive_its_drain() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let first = lab.first("n1");
+    let second = client.node(&lab, "n2").clock_ahead("+1h");
+    let second = second.join(&first.invite(1)).start();
+    client.run(
+        &second,
+        "head -c 6M /dev/urandom >large && echo old >small && batch 'put large cell/' 'put small cell/'",
+    );
+    first.wait_for("small", "old\n");
+    first.write("small", "new");
+    second.wait_for("small", "new");
+    client.run(
+        &second,
+        "batch 'get cell/small back' && [ $(cat back) = new ]",
+    );
+    first.cli(&["drain", "n2"]);
+    drop(second.stop());
+    let read = |path| std::fs::read(path).expect("read");
+    assert!(read(first.at("large")) == read(client.home.join("large")));
+}
