@@ -47,9 +47,9 @@ fn sharded_keys_and_objects_count_their_owners_at_every_level() {
                 assert!((required..=copies).contains(&count("durable")), "{context}");
                 let header = format!("{}/{copies}", count("durable"));
                 assert_eq!(reply.header("cellfs-replicas"), header);
-                if level != "lazy" && key != "/v1/objects" {
+                if key != "/v1/objects" {
                     let owners = count_owners_with_content(&nodes[0], key) as u64;
-                    assert!(owners >= count("durable"), "{context}");
+                    assert!(level == "lazy" || owners >= count("durable"), "{context}");
                 }
             }
         }

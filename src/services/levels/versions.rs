@@ -115,9 +115,11 @@ impl LevelService {
         self.placement.refresh_claims().await;
         let (name, file) = (volume.clone(), path.clone());
         let placement = self.blocking(move |this| {
-            let volume = this.volumes.get(&name).filter(|_| this.passes.is_active());
+            let volume = this.volumes.get(&name);
             let found = volume.and_then(|it| Some((this.placement.large_file_at(&it, &file)?, it)));
             found.map_or(Ok(None), |(head, volume)| {
+                // The file may be newer than the last scan.
+                this.keep.scan_now(&volume)?;
                 this.placement.placement_of(&volume, &head)
             })
         });
