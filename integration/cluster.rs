@@ -10,6 +10,7 @@ mod hour;
 mod levels;
 mod observers;
 mod refusals;
+mod routers;
 mod streaming;
 mod switch;
 mod users;

@@ -42,3 +42,19 @@ fn uploads_to_a_node_with_a_wrong_clock_survive_its_drain() {
     let read = |path| std::fs::read(path).expect("read");
     assert!(read(first.at("large")) == read(client.home.join("large")));
 }
+
+#[needs::fuse]
+#[test]
+fn a_node_without_a_private_volume_names_the_node_that_has_it() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let first = lab.first("n1");
+    first.cli(&["volume", "create", "media", "--nodes", "n1", "--private"]);
+    let second = client.node(&lab, "n2").join(&first.invite(1)).start();
+    let script = r#"
+    soon bash -c 'git ls-remote node:media 2>&1 | grep n1'
+    git init -q a && cd a && git commit -q --allow-empty -m x && fails n1 git push node:media main
+    fails '' batch "put $HOME/key.pub media/f"
+    fails '' batch 'mkdir media'"#;
+    client.run(&second, script);
+}

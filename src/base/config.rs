@@ -6,6 +6,7 @@
 mod file;
 pub mod paths;
 mod proxy;
+mod reach;
 mod secret;
 mod share;
 mod ssh;
@@ -25,6 +26,7 @@ use crate::base::{duration, size};
 
 pub use file::KEYS;
 pub use proxy::{ProxyOptions, PublicUrl};
+pub use reach::ReachOptions;
 pub use share::{ShareOptions, parse_weight, parse_zone};
 pub use ssh::SshOptions;
 
@@ -160,6 +162,12 @@ pub struct ConfigLayer {
     pub download_rate: Option<String>,
     /// Whether the two rates also apply to nodes on the local network.
     pub limit_local: Option<bool>,
+    /// The addresses that other nodes dial.
+    pub advertise: Option<OneOrMany>,
+    /// Whether the node forwards packets between other members.
+    pub forward: Option<bool>,
+    /// The limit of that traffic.
+    pub forward_rate: Option<String>,
     /// Filter of log lines.
     pub log: Option<String>,
     /// Form of log lines.
@@ -202,6 +210,8 @@ pub struct NodeOptions {
     pub checkout: Option<PathBuf>,
     /// How clients reach the node over SSH.
     pub ssh: SshOptions,
+    /// How members reach the node, and each other through it.
+    pub reach: ReachOptions,
     /// The volume to mount.
     pub volume: VolumeName,
     /// The state directory.
@@ -377,6 +387,9 @@ impl ConfigLayer {
             upload_rate: self.upload_rate.or(below.upload_rate),
             download_rate: self.download_rate.or(below.download_rate),
             limit_local: self.limit_local.or(below.limit_local),
+            advertise: self.advertise.or(below.advertise),
+            forward: self.forward.or(below.forward),
+            forward_rate: self.forward_rate.or(below.forward_rate),
             log: self.log.or(below.log),
             log_format: self.log_format.or(below.log_format),
         }
@@ -390,6 +403,7 @@ impl ConfigLayer {
         let share = ShareOptions::parse(&self)?;
         let proxy = ProxyOptions::parse(&self)?;
         let (secret, ssh) = (secret::parse(&self)?, SshOptions::parse(&self)?);
+        let reach = ReachOptions::parse(&self)?;
         let checkout = self.checkout.filter(|dir| !dir.as_os_str().is_empty());
         let rate_limits = RateLimits {
             upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
@@ -418,6 +432,7 @@ impl ConfigLayer {
                 .map(|dir| resolve_path("--checkout", dir))
                 .transpose()?,
             ssh,
+            reach,
             volume: volume.parse().map_err(|_| {
                 let why = "a volume's name has letters, digits, '.', '_' and '-', at most 100";
                 bad_value("--volume", &volume, why)

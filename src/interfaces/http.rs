@@ -161,14 +161,28 @@ impl From<HttpBindError> for CommandError {
     }
 }
 
-/// Binds the port. Requires a tokio runtime.
+/// Binds the port. A wildcard address takes both IP families, as it does for UDP. Requires a tokio runtime.
 ///
 /// # Errors
 /// Fails if the address is in use or not permitted.
 pub async fn bind(addr: SocketAddr) -> Result<TcpListener, HttpBindError> {
+    // On a machine without IPv6, the plain attempt succeeds or names the cause.
+    if addr.ip().is_unspecified()
+        && let Ok(listener) = bind_both_families(addr.port())
+    {
+        return Ok(listener);
+    }
     TcpListener::bind(addr)
         .await
         .map_err(|source| HttpBindError { addr, source })
+}
+
+fn bind_both_families(port: u16) -> std::io::Result<TcpListener> {
+    let socket = tokio::net::TcpSocket::new_v6()?;
+    socket2::SockRef::from(&socket).set_only_v6(false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((std::net::Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(1024)
 }
 
 /// Serves until `stop`, then gives open requests a few seconds to finish.
@@ -184,7 +198,10 @@ pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToke
             Some(_) = open.join_next(), if !open.is_empty() => continue,
         };
         let (stream, addr) = match accepted {
-            Ok(pair) => pair,
+            Ok((stream, addr)) => (
+                stream,
+                SocketAddr::new(addr.ip().to_canonical(), addr.port()),
+            ),
             Err(error) => {
                 tracing::warn!(%error, "the HTTP port could not accept");
                 tokio::time::sleep(Duration::from_millis(50)).await;

@@ -10,7 +10,7 @@
 //! ticket expiry.
 //!
 //! Tasks, on the caller's tokio runtime: the jobs that [`PeerNetwork::start`] names, a dialler per member,
-//! and five tasks per connection. The tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is
+//! and six tasks per connection. The tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is
 //! dropped.
 
 mod admit;
@@ -27,6 +27,7 @@ mod error;
 mod events;
 mod files;
 mod flood;
+mod forwarding;
 mod gossip;
 mod gossip_pace;
 mod gossip_tasks;
@@ -42,8 +43,10 @@ mod link;
 mod members;
 mod membership_log;
 mod nodeinfo;
+mod observed;
 mod pending;
 mod proxy;
+mod route;
 mod routing;
 mod secret;
 mod session;
@@ -99,7 +102,7 @@ pub use self::handler::PeerRequestHandler;
 pub use self::hello::PROTOCOL_VERSION;
 pub use self::join::ConfirmPairing;
 pub use self::key::{NodeKey, verify};
-pub use self::members::{MemberInfo, MemberState};
+pub use self::members::{MemberInfo, MemberState, PeerPath};
 pub use self::nodeinfo::{NodeInfo, fetch_node_info};
 pub use self::silence::{PeerSilent, limit_silence};
 pub use self::streams::{RecvStream, SendStream};
@@ -150,6 +153,8 @@ impl PeerNetwork {
             dial::keep_dialling(core, Arc::clone(&diallers))
         });
         core.spawn_job("peer-accept", dial::accept);
+        core.spawn_job("peer-routes", forwarding::send_own_packets);
+        core.spawn_job("peer-forward", forwarding::forward_datagrams);
         core.spawn_job("peer-housekeeping", members::run_housekeeping);
         core.spawn_job("gossip", gossip_tasks::run_chitchat);
         core.spawn_job("gossip-rounds", gossip_tasks::observe);

@@ -74,7 +74,8 @@ async fn serve(
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
-    options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
+    let bound = port.listener.local_addr().map_err(CommandError::bug)?;
+    options.listen.set_port(bound.port());
     let ssh = SshListeners::bind(&options.ssh, &key).await?;
     options.ssh.listen = ssh.address();
     let mut config = PeerConfig::new(
@@ -84,6 +85,11 @@ async fn serve(
         &options.name,
     );
     config.rate_limits = options.rate_limits;
+    (config.forwards, config.forward_rate) = (options.reach.forwards, options.reach.forward_rate);
+    config.advertise.clone_from(&options.reach.advertise);
+    for addr in config.advertise.iter_mut().filter(|it| it.port() == 0) {
+        addr.set_port(bound.port());
+    }
     config.is_paused = crate::services::replication::traffic::was_paused(&options.state);
     let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();

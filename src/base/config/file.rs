@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 34] = [
+pub const KEYS: [&str; 37] = [
     "join",
     "join-timeout",
     "token",
@@ -40,6 +40,9 @@ pub const KEYS: [&str; 34] = [
     "upload-rate",
     "download-rate",
     "limit-local",
+    "advertise",
+    "forward",
+    "forward-rate",
     "log",
     "log-format",
 ];
@@ -113,7 +116,7 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
     match (key, &*value) {
         (
             "secret" | "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve"
-            | "rebalance-rate" | "upload-rate" | "download-rate",
+            | "rebalance-rate" | "upload-rate" | "download-rate" | "forward-rate",
             toml::Value::Integer(n),
         ) => *value = n.to_string().into(),
         ("keep" | "log-format", toml::Value::String(word)) => {

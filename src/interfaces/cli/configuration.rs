@@ -118,6 +118,16 @@ pub(super) struct NetworkArgs {
     #[arg(long, env = "CELLFS_LIMIT_LOCAL", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     limit_local: Option<bool>,
+    /// Address that other nodes dial, such as a router's; may be repeated [default: the machine's own]
+    #[arg(long, value_name = "ADDR[:PORT]", env = "CELLFS_ADVERTISE")]
+    advertise: Vec<String>,
+    /// Forward packets between members that cannot reach each other [default: true]
+    #[arg(long, env = "CELLFS_FORWARD", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    forward: Option<bool>,
+    /// Most bytes per second to forward, or none [default: 10M]
+    #[arg(long, value_name = "SIZE", env = "CELLFS_FORWARD_RATE")]
+    forward_rate: Option<String>,
     /// Shell command that gets each push, HTTP write and SFTP write as JSON and may refuse it
     #[arg(long, value_name = "CMD", env = "CELLFS_BEFORE_ACCEPT")]
     pub(super) before_accept: Option<String>,
@@ -268,6 +278,9 @@ impl NodeArgs {
             upload_rate: self.network.upload_rate.clone(),
             download_rate: self.network.download_rate.clone(),
             limit_local: self.network.limit_local,
+            advertise: list(&self.network.advertise),
+            forward: self.network.forward,
+            forward_rate: self.network.forward_rate.clone(),
             log: self.logging.log.clone(),
             log_format: self.logging.log_format.map(|f| match f {
                 LogFormatArg::Text => LogFormat::Text,

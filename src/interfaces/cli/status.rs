@@ -19,6 +19,7 @@ use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::services::handover::reports::HealthColor;
 use crate::services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
 use crate::services::health::reports::{HealthReport, NodeStatus, VolumeStatus};
+use crate::services::replication::reports::PeerStatus;
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
@@ -131,6 +132,7 @@ fn print_tables(status: &NodeStatus) -> CommandResult<()> {
         .column("NAME", |it| &it.name)
         .column("STATE", |it| &it.state)
         .optional("ADDRESS", |it| it.addr.as_ref())
+        .optional("PATH", |it| describe_path(it, &status.peers))
         .optional("RTT", |it| it.rtt_ms.map(|ms| format!("{ms} ms")))
         .column("BEHIND", |it| or_text(it.lag, "?"))
         .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
@@ -140,6 +142,19 @@ fn print_tables(status: &NodeStatus) -> CommandResult<()> {
         print_line("")?;
     }
     print_mirrors(&status.mirrors)
+}
+
+/// Returns the way to a peer, or when it was last connected.
+fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<String> {
+    let name_of = |id: &String| Some(all.iter().find(|it| it.node == *id)?.name.as_str());
+    let via: Vec<_> = peer.via.iter().filter_map(name_of).collect();
+    Some(match peer.path.as_deref() {
+        None => format!("last seen {}", format_time(peer.last_seen?)),
+        Some(_) if !via.is_empty() => format!("through {}", via.join(", ")),
+        Some("local") => "local network".to_owned(),
+        Some("tcp") => "TCP".to_owned(),
+        Some(other) => other.to_owned(),
+    })
 }
 
 fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {

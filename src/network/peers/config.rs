@@ -34,6 +34,10 @@ pub struct PeerConfig {
     pub join_dial_timeout: Duration,
     /// Addresses advertised to peers. If empty, the machine's local addresses are used.
     pub advertise: Vec<SocketAddr>,
+    /// Whether the node forwards packets between other members.
+    pub forwards: bool,
+    /// The most bytes per second that it forwards.
+    pub forward_rate: Option<u64>,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
     /// A cell with more members uses the tree of announcements and partial digests.
@@ -59,6 +63,8 @@ impl PeerConfig {
             is_paused: false,
             join_dial_timeout: timeouts::DIAL,
             advertise: Vec::new(),
+            forwards: true,
+            forward_rate: None,
             refuses_first_release: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,

@@ -21,11 +21,12 @@ use super::error::{PeerRefusal, PeersError};
 use super::events::{PeerEvent, PeerEventSender};
 use super::files;
 use super::flood::FloodFilter;
+use super::forwarding::ForwardingState;
 use super::gossip::GossipState;
 use super::handler::PeerRequestHandler;
 use super::hello::{
-    CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, RESUME_MARK, SCALABLE_MARK,
-    check_membership,
+    CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, RESUME_MARK, ROUTES_MARK,
+    SCALABLE_MARK, check_membership,
 };
 use super::invites::InviteLedger;
 use super::key::NodeKey;
@@ -33,6 +34,7 @@ use super::large_cell::LargeCellState;
 use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
+use super::route::HopId;
 use super::statement::{CHAIN_MAX, SignedStatement};
 use super::throttle::NodeThrottle;
 use super::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
@@ -72,6 +74,9 @@ pub(crate) struct PeerContext {
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
     pub(super) large_cell: LargeCellState,
+    pub(super) forwarding: ForwardingState,
+    /// When the last link to each member ended, in Unix milliseconds.
+    pub(super) last_seen_ms: Mutex<BTreeMap<NodeId, u64>>,
     /// Nodes that are neither dialled nor accepted, with which tests make a partition.
     pub(super) blocked: Mutex<HashSet<NodeId>>,
     /// The members to which a link or a dial has ended since this node started.
@@ -118,6 +123,8 @@ impl PeerContext {
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
             large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
+            forwarding: ForwardingState::new(&config),
+            last_seen_ms: Mutex::default(),
             blocked: Mutex::default(),
             tried: Mutex::default(),
             is_paused: AtomicBool::new(config.is_paused),
@@ -365,6 +372,11 @@ impl PeerContext {
         lock(&self.links).get(&node).cloned()
     }
 
+    /// The link to a step of a route.
+    pub(super) fn link_at(&self, hop: HopId) -> Option<Arc<PeerLink>> {
+        hop.find_in(&lock(&self.links)).map(|it| it.1.clone())
+    }
+
     /// Returns the link to a node, if the node is a member and not blocked.
     pub(crate) fn member_link(&self, node: NodeId) -> Option<Arc<PeerLink>> {
         let may = self.is_member(node) && !self.is_blocked(node);
@@ -446,6 +458,7 @@ impl PeerContext {
         links.remove(&link.node);
         self.add_former_traffic(link);
         drop(links);
+        lock(&self.last_seen_ms).insert(link.node, clock::now_ms());
         self.large_cell.note_change();
         self.events.emit(PeerEvent::Down { node: link.node });
         self.notify_changed();
@@ -479,7 +492,11 @@ impl PeerContext {
             HelloMessage {
                 cell: self.cell,
                 chain: log.chain(self.me),
-                addrs: [self.own_addrs(), vec![SCALABLE_MARK, RESUME_MARK]].concat(),
+                addrs: [
+                    self.own_addrs(),
+                    vec![SCALABLE_MARK, RESUME_MARK, ROUTES_MARK],
+                ]
+                .concat(),
                 boot: self.generation,
                 digest: log.digest(),
                 release: env!("CARGO_PKG_VERSION").to_owned(),

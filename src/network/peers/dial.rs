@@ -26,7 +26,7 @@ use super::ticket::NodeAddr;
 use super::transport::{
     ALPN_PEER, CloseReason, ConnectionEnd, DialError, IncomingConnection, QuicConnection,
 };
-use super::{admit, gossip_tasks, hello, session};
+use super::{admit, forwarding, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
@@ -225,6 +225,7 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
             core.until_stopped(changes.changed()).await;
             continue;
         }
+        core.forwarding.forget_route(node);
         // A short dial finds the end of an outage soon, and only a slow one outlasts a long round trip.
         let slow = async {
             sleep(timeouts::DIAL).await;
@@ -271,7 +272,7 @@ async fn dial_repeatedly(
     loop {
         let slot = slots.acquire().await;
         let addrs = addrs_to_dial(core, node)?;
-        let error = match core.transport.dial(node, &addrs, ALPN_PEER, limit).await {
+        let error = match dial_any_path(core, node, &addrs, limit).await {
             Ok(conn) => return Some(conn),
             Err(error) => error,
         };
@@ -291,6 +292,21 @@ async fn dial_repeatedly(
             refused_since = None;
         }
         back_off(backoff).await;
+    }
+}
+
+/// Dials a member directly, and if it does not answer, through other members.
+async fn dial_any_path(
+    core: &PeerContext,
+    node: NodeId,
+    addrs: &[SocketAddr],
+    limit: Duration,
+) -> Result<QuicConnection, DialError> {
+    match core.transport.dial(node, addrs, ALPN_PEER, limit).await {
+        Err(DialError::Failed(_)) if forwarding::choose_route(core, node) => {
+            core.transport.dial_forwarded(node, limit).await
+        }
+        direct => direct,
     }
 }
 

@@ -31,6 +31,9 @@ pub(crate) const SCALABLE_MARK: SocketAddr =
 /// Like [`SCALABLE_MARK`]; says that the sender can compress and resume transfers.
 pub(crate) const RESUME_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 2), 0));
+/// Like [`SCALABLE_MARK`]; says that the sender takes forwarded packets and reports of its address.
+pub(crate) const ROUTES_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 3), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
@@ -75,6 +78,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) is_scalable: bool,
     /// Whether the hello had the [`RESUME_MARK`].
     pub(crate) can_resume: bool,
+    /// Whether the hello had the [`ROUTES_MARK`].
+    pub(crate) knows_routes: bool,
     pub(crate) control: (SendStream, RecvStream),
 }
 
@@ -216,6 +221,7 @@ fn complete_handshake(
 ) -> CompletedHandshake {
     let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
     let can_resume = hello.addrs.contains(&RESUME_MARK);
+    let knows_routes = hello.addrs.contains(&ROUTES_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     let printable = hello.release.chars().filter(|c| !c.is_control());
     hello.release = printable.take(40).collect();
@@ -224,6 +230,7 @@ fn complete_handshake(
         skew_ms,
         is_scalable,
         can_resume,
+        knows_routes,
         control,
     }
 }

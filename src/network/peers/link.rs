@@ -5,8 +5,8 @@
 //! always wins. Queues are bounded and drop new items when full, so a slow peer never slows other
 //! peers. Later rounds repair state, membership and announcements.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::bulk_connections::BulkPool;
 use super::hello::CompletedHandshake;
+use super::observed::ObservedAddrs;
 use super::statement::SignedStatement;
 use super::streams::{RecvStream, SendStream};
 use super::throttle::{LinkThrottle, NodeThrottle, PeerLocality};
@@ -58,6 +59,7 @@ pub(super) enum LinkMessageKind {
     Gossip = 1,
     Announce = 2,
     LargeCell = 3,
+    ObservedAddr = 4,
 }
 
 /// A live connection to a member.
@@ -74,6 +76,9 @@ pub(crate) struct PeerLink {
     pub(crate) is_scalable: bool,
     /// Whether the member can compress and resume transfers.
     pub(crate) can_resume: bool,
+    /// Whether the member takes forwarded packets and reports of its address.
+    pub(super) knows_routes: bool,
+    pub(super) observed: Mutex<ObservedAddrs>,
     pub(super) throttle: LinkThrottle,
     pub(crate) bulk: Arc<BulkPool>,
     control: mpsc::Sender<LinkControlFrame>,
@@ -122,6 +127,8 @@ impl PeerLink {
             release: handshake.hello.release,
             is_scalable: handshake.is_scalable,
             can_resume: handshake.can_resume,
+            knows_routes: handshake.knows_routes,
+            observed: Mutex::default(),
             bulk: Arc::default(),
             control,
             gossip,
@@ -174,6 +181,13 @@ impl PeerLink {
     /// Queues a message of a large cell.
     pub(crate) fn send_large_cell(&self, message: Bytes) {
         let _ = self.gossip.try_send((LinkMessageKind::LargeCell, message));
+    }
+
+    /// Queues the address at which this node sees the member.
+    pub(super) fn send_observed_addr(&self, message: Bytes) {
+        let _ = self
+            .gossip
+            .try_send((LinkMessageKind::ObservedAddr, message));
     }
 
     /// Queues an announcement.

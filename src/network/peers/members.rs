@@ -2,7 +2,7 @@
 //!
 //! The list combines the membership log, liveness from links and gossip, and the pending lists of
 //! every node. No decision depends on the list. Every few seconds, a task republishes the local
-//! addresses, and drops expired verifiers, stale joiners and idle bulk connections.
+//! addresses and the missing links, and drops expired verifiers, stale joiners and idle bulk connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,11 +14,13 @@ use super::admit::{all_pending, prune_pending};
 use super::bulk_connections::IDLE_MAX;
 use super::core::PeerContext;
 use super::gossip::{KEY_ADDRS, KEY_NAME};
+use super::link::PeerLink;
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::statement::NODE_NAME_BYTES_MAX;
-use super::verifier_sync;
+use super::{forwarding, observed, verifier_sync};
 use crate::base::id::NodeId;
 use crate::base::jobs;
+use crate::base::sync::lock;
 
 /// Housekeeping waits this much longer while links, members and tickets do not change.
 const IDLE_PAUSE: Duration = Duration::from_secs(8);
@@ -47,6 +49,30 @@ pub enum MemberState {
     },
 }
 
+/// The way that the packets of a link take.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PeerPath {
+    /// UDP on the local network.
+    Local,
+    /// UDP to another network.
+    Direct,
+    /// A tunnel on TCP.
+    Tcp,
+    /// Through these members, nearest first.
+    Forwarded(Vec<NodeId>),
+}
+
+fn describe_path(core: &PeerContext, link: &PeerLink) -> PeerPath {
+    match link.conn.udp_addr() {
+        Some(_) if link.throttle.locality.is_local() => PeerPath::Local,
+        Some(_) => PeerPath::Direct,
+        None if link.conn.is_forwarded() => {
+            PeerPath::Forwarded(forwarding::list_forwarders(core, link.node))
+        }
+        None => PeerPath::Tcp,
+    }
+}
+
 /// A line of `cellfs members`.
 #[derive(Debug, Clone)]
 pub struct MemberInfo {
@@ -60,6 +86,10 @@ pub struct MemberInfo {
     pub connected: bool,
     /// The current or last known address.
     pub addr: Option<SocketAddr>,
+    /// The path of the connection.
+    pub path: Option<PeerPath>,
+    /// Unix time in milliseconds at which the last connection ended, unless there is one again.
+    pub last_seen_ms: Option<u64>,
     /// Round-trip time of the connection.
     pub rtt_ms: Option<f64>,
     /// The release reported in the handshake.
@@ -87,6 +117,8 @@ pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
             state: MemberState::Pending { code, at },
             connected: false,
             addr: Some(addr),
+            path: None,
+            last_seen_ms: None,
             rtt_ms: None,
             version: None,
             since_ms: 0,
@@ -128,12 +160,15 @@ fn member_info(
     // A certificate holds only the start of a long name.
     let full_name =
         full_name.filter(|it| it[..it.floor_char_boundary(NODE_NAME_BYTES_MAX)] == name);
+    let last_seen_ms = lock(&core.last_seen_ms).get(&node).copied();
     MemberInfo {
         node,
         name: full_name.unwrap_or(name),
         state,
         connected: link.is_some(),
         addr,
+        path: link.as_ref().map(|it| describe_path(core, it)),
+        last_seen_ms: last_seen_ms.filter(|_| link.is_none()),
         rtt_ms: conn.and_then(|it| Some(it.rtt()?.as_secs_f64() * 1000.0)),
         version,
         since_ms,
@@ -164,7 +199,9 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
             return;
         }
         verifier_sync::merge(&core, Vec::new()).await;
+        observed::refresh(&core).await;
         publish(&core);
+        forwarding::publish(&core);
         prune_pending(&core);
         for link in core.links() {
             link.bulk.close_idle(IDLE_MAX);

@@ -1,7 +1,8 @@
 //! Runs a link: sends its queues and dispatches the messages and requests that arrive.
 //!
 //! Tasks per link: one writer and one reader of control frames, one writer of messages, one
-//! acceptor of messages and one of requests; all end with the connection. A panic in one of them
+//! acceptor of messages, one of requests, and one reader of datagrams;
+//! all end with the connection. A panic in one of them
 //! ends the connection too, so that a dialler makes a sound link.
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use super::silence::limit_silence;
 use super::streams::{RecvStream, SendStream};
 use super::transport::{CloseReason, ConnectionEnd};
 use super::wire::{read_frame, write_frame};
-use super::{gossip_tasks, large_cell, proxy, verifier_sync};
+use super::{forwarding, gossip_tasks, large_cell, observed, proxy, verifier_sync};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::network::frame;
@@ -44,6 +45,8 @@ pub(crate) async fn run(
     tasks.spawn(write_messages(link.clone(), queues.gossip, queues.announce));
     tasks.spawn(accept_messages(core.clone(), link.clone()));
     tasks.spawn(accept_requests(core.clone(), link.clone()));
+    tasks.spawn(forwarding::read_datagrams(core.clone(), link.clone()));
+    observed::report(&link);
     let close_after_a_panic = async {
         while let Some(ended) = tasks.join_next().await {
             if let Err(error) = ended {
@@ -139,6 +142,7 @@ fn dispatch_message(core: &Arc<PeerContext>, from: NodeId, bytes: &[u8]) {
         Some((1, body)) => gossip_tasks::receive(core, from, body),
         Some((2, body)) => core.receive_announcement(body, Some(from)),
         Some((3, body)) => large_cell::receive(core, from, body),
+        Some((4, body)) => observed::receive(core, from, body),
         _ => tracing::debug!(peer = ?from, "a message of unknown kind"),
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! Invariants: a [`QuicConnection`] is encrypted and mutually authenticated. Until
 //! [`QuicConnection::trust`] is called, the peer can open a single stream and have at most
-//! [`UNTRUSTED_WINDOW_BYTES`] buffered. Relays, discovery and port mapping are disabled, so no
-//! traffic goes to third parties and no internet access is needed. The only tasks are iroh's.
+//! [`UNTRUSTED_WINDOW_BYTES`] and its datagrams buffered. iroh's relays, discovery, port mapping and name servers
+//! are disabled, so no traffic goes to third parties and no internet access is needed. The only tasks are iroh's.
 
+mod path_choice;
 mod probe_pace;
 #[cfg(test)]
 mod tests;
@@ -15,7 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{FutureExt, select_ok};
+use iroh::dns::DnsResolver;
 use iroh::endpoint::{
     BindOpts, ConnectOptions, ConnectingError, ConnectionError, IdleTimeout,
     Incoming as QuicIncoming, IncomingAddr, PortmapperConfig, QuicTransportConfig, Side,
@@ -23,9 +26,11 @@ use iroh::endpoint::{
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
 
+use self::path_choice::DirectPathSelector;
 use super::congestion::TolerantCubicFactory;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
+use super::route::HopId;
 use super::streams::{RecvStream, RecvStreamKind, SendStream, SendStreamKind};
 use super::ticket::ADDRS_MAX;
 use super::tunnel::{self, TunnelHub};
@@ -52,6 +57,8 @@ const MEMBER_WINDOW_BYTES: u32 = 48 << 20;
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum unacknowledged bytes per connection.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
+/// The queue of datagrams in each direction of a connection. Forwarded paths see it as a router's queue.
+const DATAGRAM_BUFFER_BYTES: usize = 128 << 10;
 /// Maximum number of concurrent streams per member and stream type.
 const MEMBER_STREAMS_MAX: u32 = 256;
 /// Ping interval of an idle connection. Pings are most of the cost of an
@@ -146,13 +153,24 @@ fn quic_config(
         .receive_window(VarInt::from_u32(UNTRUSTED_WINDOW_BYTES))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
-        .datagram_receive_buffer_size(None)
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
         .initial_rtt(initial_rtt)
         .keep_alive_interval(keep_alive)
         .default_path_keep_alive_interval(keep_alive)
         .default_path_max_idle_timeout(idle_max.min(PATH_IDLE_MAX))
         .max_idle_timeout(IdleTimeout::try_from(idle_max).ok())
         .build()
+}
+
+/// Returns the settings of a dial that waits for `limit`.
+fn dial_options(limit: Duration) -> ConnectOptions {
+    let config = quic_config(
+        DIALLER_KEEP_ALIVE,
+        limit.max(timeouts::CONNECTION),
+        FIRST_RTT,
+    );
+    ConnectOptions::new().with_transport_config(config)
 }
 
 /// The node's QUIC endpoint.
@@ -163,6 +181,8 @@ pub(crate) struct QuicTransport {
     tunnels: Arc<TunnelHub>,
     /// Whether a handshake has had a long initial round trip; see [`probe_pace`].
     may_close_slowly: Arc<AtomicBool>,
+    /// The addresses beyond a router that iroh has been given.
+    public_addrs: Arc<tokio::sync::Mutex<Vec<SocketAddr>>>,
 }
 
 impl QuicTransport {
@@ -172,6 +192,8 @@ impl QuicTransport {
         let tunnels = Arc::new(TunnelHub::new(key).map_err(|e| failed(e.to_string()))?);
         let mut builder = Endpoint::builder(presets::Minimal)
             .add_custom_transport(tunnels.clone())
+            .path_selector(Arc::new(DirectPathSelector))
+            .dns_resolver(DnsResolver::builder().disable_fallback().build())
             .relay_mode(RelayMode::Disabled)
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
@@ -197,6 +219,7 @@ impl QuicTransport {
             listen,
             tunnels,
             may_close_slowly: Arc::default(),
+            public_addrs: Arc::default(),
         })
     }
 
@@ -222,6 +245,32 @@ impl QuicTransport {
         addrs.sort_by_key(|a| (a.ip().is_loopback(), !a.is_ipv4()));
         addrs.truncate(ADDRS_MAX);
         addrs
+    }
+
+    /// Offers up to `most` of these addresses for punching holes, besides the machine's own.
+    pub(super) async fn set_public_addrs(&self, mut addrs: Vec<SocketAddr>, most: usize) {
+        let mut offered = self.public_addrs.lock().await;
+        let known = self.endpoint.addr();
+        addrs.retain(|addr| offered.contains(addr) || known.ip_addrs().all(|it| it != addr));
+        addrs.truncate(most);
+        for gone in offered.iter().filter(|it| !addrs.contains(it)) {
+            self.endpoint.remove_external_addr(gone).await;
+        }
+        for new in addrs.iter().filter(|it| !offered.contains(it)) {
+            self.endpoint.add_external_addr(*new).await;
+        }
+        *offered = addrs;
+    }
+
+    /// Connects to a member through other members. [`super::forwarding`] must have a route.
+    pub(super) async fn dial_forwarded(
+        &self,
+        node: NodeId,
+        limit: Duration,
+    ) -> Result<QuicConnection, DialError> {
+        let addr = TransportAddr::Custom(tunnel::forwarded_addr(HopId::of(node)));
+        self.handshake(node, vec![addr], (ALPN_PEER, dial_options(limit)), limit)
+            .await
     }
 
     /// Connects to a node at these addresses: by UDP, or else through a tunnel on TCP.
@@ -271,12 +320,7 @@ impl QuicTransport {
         alpn: &[u8],
         limit: Duration,
     ) -> Result<QuicConnection, DialError> {
-        let connect = |addrs| {
-            let idle_max = limit.max(timeouts::CONNECTION);
-            let config = quic_config(DIALLER_KEEP_ALIVE, idle_max, FIRST_RTT);
-            let options = ConnectOptions::new().with_transport_config(config);
-            self.handshake(node, addrs, (alpn, options), limit)
-        };
+        let connect = |addrs| self.handshake(node, addrs, (alpn, dial_options(limit)), limit);
         let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
         let own_port = self.local_addr().port();
         let tunnel = async {
@@ -427,6 +471,29 @@ impl QuicConnection {
             TransportAddr::Custom(addr) => tunnel::socket_addr_of(&addr),
             _ => None,
         }
+    }
+
+    /// Returns the peer's current address, if the packets travel by UDP.
+    pub(super) fn udp_addr(&self) -> Option<SocketAddr> {
+        match self.current_path()?.0 {
+            TransportAddr::Ip(addr) => Some(addr),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the packets travel through other members.
+    pub(super) fn is_forwarded(&self) -> bool {
+        matches!(self.current_path(), Some((TransportAddr::Custom(addr), _)) if tunnel::is_forwarded(&addr))
+    }
+
+    /// Queues a datagram, and drops the oldest ones if the queue is full.
+    pub(super) fn send_datagram(&self, datagram: Bytes) {
+        let _counts_as_lost = self.0.send_datagram(datagram);
+    }
+
+    /// Waits for a datagram. Returns `None` at the end of the connection.
+    pub(super) async fn read_datagram(&self) -> Option<Bytes> {
+        self.0.read_datagram().await.ok()
     }
 
     /// Returns the current round-trip time.

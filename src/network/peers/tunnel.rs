@@ -1,4 +1,5 @@
-//! Carries QUIC packets over TLS on TCP, between nodes that cannot exchange UDP.
+//! Carries QUIC packets over TLS on TCP, between nodes that cannot exchange UDP. Also passes
+//! packets between iroh and [`super::forwarding`].
 //!
 //! To iroh a tunnel is one more path, so links, joins and their checks work unchanged inside it.
 //! Invariant: a tunnel grants nothing. Its TLS handshake only proves the key under which its
@@ -31,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::bulk_connections::{ALPN_BULK, tolerate_loss};
 use super::handshake_permits::AddressLimiter;
 use super::key::NodeKey;
+use super::route::HopId;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
@@ -40,6 +42,8 @@ use crate::gossip::transport::tls::{TlsIdentity, peer_key};
 const ALPN_TUNNEL: &[u8] = b"cellfs/tunnel/1";
 /// Marks tunnel addresses among iroh's custom addresses.
 const TRANSPORT_ID: u64 = u64::from_be_bytes(*b"cellfs/t");
+/// Marks the address of a member whose packets other members forward.
+const FORWARDED_ID: u64 = u64::from_be_bytes(*b"cellfs/f");
 /// Longer than the pings of an idle link are apart.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 const QUEUE_PACKETS_MAX: usize = 1024;
@@ -60,6 +64,8 @@ pub(super) struct TunnelHub {
     arrivals: mpsc::Sender<TunnelPacket>,
     /// Taken when iroh binds the transport.
     inbox: Mutex<Option<mpsc::Receiver<TunnelPacket>>>,
+    /// The packets that iroh sends to forwarded addresses.
+    pub(super) forwarded_outbox: tokio::sync::Mutex<mpsc::Receiver<(HopId, Bytes)>>,
     members: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     per_address: AddressLimiter,
@@ -74,16 +80,31 @@ impl Drop for TunnelHub {
 
 /// Returns the address that the other end of a tunnel listens on.
 pub(super) fn socket_addr_of(addr: &CustomAddr) -> Option<SocketAddr> {
-    let (_, addr): (NodeId, SocketAddr) = postcard::from_bytes(addr.data()).ok()?;
+    let data = Some(addr.data()).filter(|_| addr.id() == TRANSPORT_ID)?;
+    let (_, addr): (NodeId, SocketAddr) = postcard::from_bytes(data).ok()?;
     Some(addr)
+}
+
+/// Returns the address of a member behind any route.
+pub(super) fn forwarded_addr(member: HopId) -> CustomAddr {
+    CustomAddr::from_parts(FORWARDED_ID, &member.0)
+}
+
+pub(super) fn is_forwarded(addr: &CustomAddr) -> bool {
+    addr.id() == FORWARDED_ID
 }
 
 impl TunnelHub {
     pub(super) fn new(key: &NodeKey) -> io::Result<Self> {
         let (arrivals, inbox) = mpsc::channel(QUEUE_PACKETS_MAX);
+        let (forwarded, forwarded_outbox) = mpsc::channel(QUEUE_PACKETS_MAX);
         Ok(Self {
             identity: TlsIdentity::new(&key.seed())?,
-            queues: Arc::default(),
+            queues: Arc::new(TunnelQueues {
+                tunnels: Mutex::default(),
+                forwarded,
+            }),
+            forwarded_outbox: forwarded_outbox.into(),
             arrivals,
             inbox: Mutex::new(Some(inbox)),
             members: Arc::new(Semaphore::new(MEMBER_TUNNELS_MAX)),
@@ -95,6 +116,11 @@ impl TunnelHub {
 
     pub(super) fn close(&self) {
         self.closed.cancel();
+    }
+
+    /// Hands iroh a packet that other members have forwarded.
+    pub(super) fn deliver_forwarded(&self, from: HopId, packet: Bytes) {
+        let _dropped_if_full = self.arrivals.try_send((forwarded_addr(from), packet));
     }
 
     /// Opens a tunnel to a node. `own_port` is the port that the local node listens on.
@@ -165,7 +191,7 @@ impl TunnelHub {
         let data = postcard::to_stdvec(&peer).map_err(io::Error::other)?;
         let addr = CustomAddr::from_parts(TRANSPORT_ID, &data);
         let (queue, packets) = mpsc::channel(QUEUE_PACKETS_MAX);
-        lock(&self.queues.0).insert(addr.clone(), queue);
+        lock(&self.queues.tunnels).insert(addr.clone(), queue);
         let (queues, arrivals, from) = (self.queues.clone(), self.arrivals.clone(), addr.clone());
         tokio::spawn(self.closed.clone().run_until_cancelled_owned(async move {
             let deliver = |packet| async {
@@ -173,7 +199,7 @@ impl TunnelHub {
             };
             let error = tcp::exchange(stream, packets, IDLE_MAX, deliver).await;
             tracing::debug!(?peer, %error, "a tunnel ended");
-            lock(&queues.0).retain(|_, queue| !queue.is_closed());
+            lock(&queues.tunnels).retain(|_, queue| !queue.is_closed());
             drop(permits);
         }));
         Ok(addr)
@@ -191,13 +217,16 @@ impl CustomTransport for TunnelHub {
     }
 }
 
-/// The sending queue of each tunnel.
-#[derive(Debug, Default)]
-struct TunnelQueues(Mutex<HashMap<CustomAddr, mpsc::Sender<Bytes>>>);
+/// The sending queues.
+#[derive(Debug)]
+struct TunnelQueues {
+    tunnels: Mutex<HashMap<CustomAddr, mpsc::Sender<Bytes>>>,
+    forwarded: mpsc::Sender<(HopId, Bytes)>,
+}
 
 impl CustomSender for TunnelQueues {
     fn is_valid_send_addr(&self, addr: &CustomAddr) -> bool {
-        addr.id() == TRANSPORT_ID
+        addr.id() == TRANSPORT_ID || is_forwarded(addr)
     }
 
     fn poll_send(
@@ -207,10 +236,15 @@ impl CustomSender for TunnelQueues {
         _: Option<&CustomAddr>,
         transmit: &Transmit<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(queue) = lock(&self.0).get(to) {
-            let size = transmit.segment_size.unwrap_or(usize::MAX).max(1);
-            for packet in transmit.contents.chunks(size) {
-                let _dropped_if_full = queue.try_send(Bytes::copy_from_slice(packet));
+        let size = transmit.segment_size.unwrap_or(usize::MAX).max(1);
+        let packets = transmit.contents.chunks(size).map(Bytes::copy_from_slice);
+        if let (true, Ok(member)) = (is_forwarded(to), to.data().try_into()) {
+            for packet in packets {
+                let _dropped_if_full = self.forwarded.try_send((HopId(member), packet));
+            }
+        } else if let Some(queue) = lock(&self.tunnels).get(to) {
+            for packet in packets {
+                let _dropped_if_full = queue.try_send(packet);
             }
         }
         Poll::Ready(Ok(()))

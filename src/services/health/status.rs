@@ -6,7 +6,7 @@ use super::HealthService;
 use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, VolumeStatus};
 use crate::base::id::NodeId;
 use crate::network::peers;
-use crate::network::peers::{MemberState, PeerRefusal};
+use crate::network::peers::{MemberState, PeerPath, PeerRefusal};
 use crate::services::members::commands::state_name;
 use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
 use crate::services::replication::reports::PeerStatus;
@@ -26,7 +26,17 @@ pub(crate) fn peer_status(
     m: peers::MemberInfo,
     lags: &BTreeMap<NodeId, u64>,
 ) -> PeerStatus {
+    let (path, via) = match &m.path {
+        None => (None, &[][..]),
+        Some(PeerPath::Local) => (Some("local"), &[][..]),
+        Some(PeerPath::Direct) => (Some("direct"), &[][..]),
+        Some(PeerPath::Tcp) => (Some("tcp"), &[][..]),
+        Some(PeerPath::Forwarded(via)) => (Some("forwarded"), &via[..]),
+    };
     PeerStatus {
+        path: path.map(str::to_owned),
+        via: via.iter().map(ToString::to_string).collect(),
+        last_seen: m.last_seen_ms.map(|ms| ms / 1000),
         free_bytes: state.and_then(gossiped_disk).map(|disk| disk.free_bytes),
         version: m
             .version

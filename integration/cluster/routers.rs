@@ -1,0 +1,271 @@
+//! Members behind masquerading routers and in chains, which need other members to reach each other.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use testkit::fresh_noise;
+
+use crate::harness::net::{TestNetwork, sh};
+use crate::harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, copies, wait_until};
+
+/// What a home router does to the packets of its laptop.
+#[derive(Clone, Copy)]
+enum RouterKind {
+    /// Keeps the port, so a hole can be punched.
+    Plain,
+    /// Takes a random port for each destination.
+    Strict,
+    /// Lets no UDP pass.
+    TcpOnly,
+}
+
+/// A server in namespace 1, which is also the internet. The laptops 2 and 3 are behind the routers 4 and 5.
+fn build_homes(kinds: [RouterKind; 2]) -> TestNetwork {
+    let net = TestNetwork::bare(5, false);
+    let server = net.name(1);
+    sh(&format!(
+        "ip -n {server} addr add 192.0.2.1/32 dev lo; ip netns exec {server} sysctl -qw net.ipv4.ip_forward=1"
+    ));
+    for (n, kind) in (2..).zip(kinds) {
+        let (laptop, router) = (net.name(n), net.name(n + 2));
+        let (ports, filter) = match kind {
+            RouterKind::Plain => ("", ""),
+            RouterKind::Strict => ("fully-random", ""),
+            RouterKind::TcpOnly => ("", "meta l4proto udp drop;"),
+        };
+        sh(&format!(
+            "ip -n {server} link add home{n} type veth peer name wan netns {router}
+             ip -n {router} link add lan type veth peer name eth0 netns {laptop}
+             up() {{ ip -n $1 addr add $3/24 dev $2; ip -n $1 link set $2 up; }}
+             up {server} home{n} 198.18.{n}.1; up {router} wan 198.18.{n}.2
+             up {router} lan 192.168.1.1; up {laptop} eth0 192.168.1.2
+             ip -n {router} route add default via 198.18.{n}.1; ip -n {laptop} route add default via 192.168.1.1
+             ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1
+             ip netns exec {router} nft 'table ip home {{
+                 chain out {{ type nat hook postrouting priority 100; oifname wan masquerade {ports}; }}
+                 chain in {{ type filter hook input priority 0; iifname wan ct state new drop; }}
+                 chain pass {{ type filter hook forward priority 0; {filter} iifname wan ct state new drop; }}
+             }}'"
+        ));
+    }
+    net
+}
+
+fn node_in(net: &TestNetwork, lab: &TestCluster, n: usize) -> TestNodeBuilder {
+    net.node(lab, n).listen("0.0.0.0:3838")
+}
+
+/// Starts the server, which keeps no large file, and the laptops. The second has a ticket of the first.
+fn start_homes(net: &TestNetwork, lab: &TestCluster, server_args: &[&str]) -> [RunningNode; 3] {
+    let server = node_in(net, lab, 1).args(["--keep", "none", "--advertise", "192.0.2.1"]);
+    let server = server.args(server_args.iter().copied()).start();
+    let a = node_in(net, lab, 2).join(&server.invite(1)).start();
+    wait_for_path(&a, "n1", |path| !path.is_empty());
+    let b = node_in(net, lab, 3).join(&a.invite(1)).start();
+    [server, a, b]
+}
+
+/// Returns the path to a peer and the names of its forwarders, or nothing without a connection.
+fn path_to(node: &RunningNode, name: &str) -> String {
+    let peers = node.status().peers;
+    let name_of = |id: &String| {
+        peers
+            .iter()
+            .find(|it| it.node == *id)
+            .map(|it| it.name.clone())
+    };
+    let peer = peers.iter().find(|it| it.name == name);
+    let words = peer.map(|it| {
+        it.path
+            .iter()
+            .cloned()
+            .chain(it.via.iter().filter_map(name_of))
+    });
+    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+fn wait_for_path(node: &RunningNode, name: &str, is_right: impl Fn(&str) -> bool) {
+    wait_until(
+        SOON,
+        || is_right(&path_to(node, name)),
+        || node.cli(&["status"]) + &node.log(),
+    );
+}
+
+fn pass_large_file(from: &RunningNode, to: &RunningNode, name: &str) {
+    let large = fresh_noise(6 << 20);
+    from.write(name, &large);
+    copies::wait_for_file(to, name, large.len());
+    assert!(fs::read(to.at(name)).expect("read") == large);
+}
+
+fn use_every_direction(a: &RunningNode, b: &RunningNode) {
+    pass_large_file(a, b, "there");
+    pass_large_file(b, a, "back");
+    a.write("note", "text");
+    a.cli(&["sync", "--on", "all", "--timeout", "60s"]);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn laptops_punch_holes_fall_back_and_outlast_the_server() {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Plain; 2]));
+    let [server, a, b] = start_homes(&net, &lab, &[]);
+    wait_for_path(&a, "n3", |path| path == "direct");
+    use_every_direction(&a, &b);
+
+    let set_routing = |on| {
+        sh(&format!(
+            "ip netns exec {} sysctl -qw net.ipv4.ip_forward={on}",
+            net.name(1)
+        ))
+    };
+    set_routing(0);
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
+    pass_large_file(&a, &b, "forwarded");
+    set_routing(1);
+    wait_for_path(&a, "n3", |path| path == "direct");
+
+    drop(server.kill());
+    wait_for_path(&a, "n1", str::is_empty);
+    assert!(a.cli(&["status"]).contains("last seen"));
+    pass_large_file(&b, &a, "alone");
+}
+
+fn check_forwarding_behind(kinds: [RouterKind; 2]) {
+    let (lab, net) = (TestCluster::new(), build_homes(kinds));
+    let [_server, a, b] = start_homes(&net, &lab, &[]);
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
+    use_every_direction(&a, &b);
+    assert!(b.cli(&["status"]).contains("through n1"));
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_server_forwards_past_one_strict_router() {
+    check_forwarding_behind([RouterKind::Plain, RouterKind::Strict]);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_server_forwards_past_two_strict_routers() {
+    check_forwarding_behind([RouterKind::Strict; 2]);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_server_forwards_to_a_laptop_without_udp() {
+    check_forwarding_behind([RouterKind::Plain, RouterKind::TcpOnly]);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_large_file_obeys_the_rate_of_a_forwarder_and_survives_its_death() {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let [server, a, b] = start_homes(&net, &lab, &["--forward-rate", "1M"]);
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
+    let (large, began) = (fresh_noise(10 << 20), Instant::now());
+    a.write("large", &large);
+    let received = || {
+        let counter = "/sys/class/net/eth0/statistics/rx_bytes";
+        let bytes = sh(&format!("ip netns exec {} cat {counter}", net.name(3)));
+        bytes.trim().parse::<u64>().expect("a number")
+    };
+    wait_until(SOON, || received() > 4 << 20, || b.cli(&["status"]));
+    // A busy machine can only make this longer.
+    assert!(began.elapsed() > Duration::from_secs(3));
+    let _server = server.kill().start();
+    wait_until(
+        SOON,
+        || fs::read(b.at("large")).is_ok_and(|it| it == large),
+        || b.cli(&["status"]),
+    );
+}
+
+/// Starts a chain in which each node hears only its two neighbours. The inner nodes keep no large file.
+fn start_chain(
+    net: &TestNetwork,
+    lab: &TestCluster,
+    count: usize,
+    inner_args: &[&str],
+) -> Vec<RunningNode> {
+    let mut nodes = vec![net.node(lab, 1).start()];
+    net.allow_only(|a, b| a.abs_diff(b) == 1);
+    for n in 2..=count {
+        let mut node = net.node(lab, n).join(&nodes[n - 2].invite(1));
+        if n < count {
+            node = node
+                .args(["--keep", "none"])
+                .args(inner_args.iter().copied());
+        }
+        nodes.push(node.start());
+    }
+    nodes
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn three_members_forward_in_a_row_but_not_for_a_forgotten_one() {
+    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(5));
+    let nodes = start_chain(&net, &lab, 5, &[]);
+    let (first, last) = (&nodes[0], &nodes[4]);
+    wait_for_path(first, "n5", |path| path == "forwarded n2 n3 n4");
+    use_every_direction(first, last);
+
+    first.cli(&["forget", "n5", "--yes"]);
+    for name in ["n1", "n2", "n3", "n4"] {
+        wait_for_path(last, name, str::is_empty);
+    }
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_member_can_decline_to_forward() {
+    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(3));
+    let mut nodes = start_chain(&net, &lab, 3, &[]);
+    wait_for_path(&nodes[0], "n3", |path| path == "forwarded n2");
+    let _middle = nodes.remove(1).stop().args(["--forward=false"]).start();
+    wait_for_path(&nodes[0], "n3", str::is_empty);
+    nodes[0].write("small", "still spreads");
+    nodes[1].wait_for("small", "still spreads");
+    let sync = nodes[0].try_cli(&["sync", "--timeout", "15s"]);
+    assert!(!sync.status.success() && path_to(&nodes[0], "n3").is_empty());
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn nodes_with_only_ipv6_join_by_host_over_tcp_and_contact_nobody_else() {
+    let (lab, net) = (TestCluster::new(), TestNetwork::bare(2, false));
+    let (one, two) = (net.name(1), net.name(2));
+    sh(&format!(
+        "ip -n {one} link add eth0 type veth peer name eth0 netns {two}"
+    ));
+    for (ns, own, other) in [(&one, 1, 2), (&two, 2, 1)] {
+        // The routes let a packet to any outside address reach the counter.
+        sh(&format!(
+            "ip -n {ns} addr add fd00::{own}/64 dev eth0 nodad; ip -n {ns} link set eth0 up
+             ip -n {ns} -6 route add default via fd00::{other}; ip -n {ns} route add default dev eth0
+             ip netns exec {ns} nft 'table inet watch {{ chain out {{ type filter hook output priority 0;
+                 oifname lo accept; meta l4proto {{ icmp, igmp, icmpv6 }} accept
+                 ip6 daddr fd00::{other} meta l4proto tcp accept; ip6 daddr fd00::{other} drop; counter drop; }}; }}'"
+        ));
+    }
+    let a = node_in(&net, &lab, 1).start();
+    let token = a.cli(&["invite", "--token"]);
+    let b = node_in(&net, &lab, 2).args(["--token", token.trim()]);
+    let b = b.join("[fd00::1]:3838").start();
+    wait_for_path(&a, "n2", |path| path == "tcp");
+    use_every_direction(&a, &b);
+    for ns in [one, two] {
+        let rules = sh(&format!("ip netns exec {ns} nft list ruleset"));
+        assert!(rules.contains("counter packets 0 "), "{rules}");
+    }
+}
