@@ -1,4 +1,4 @@
-"""Runs a cell of real nodes for `bench-copies.py` and `soak-copies.py`."""
+"""Runs a cell of real nodes for the benchmarks and for `soak-copies.py`."""
 
 import hashlib
 import json

@@ -7,7 +7,7 @@
 //! 3. Purged content is on no disk once all nodes are `done`.
 //! 4. The nodes converge, and pass `git fsck`.
 //!
-//! The machines share a bridge, or reach each other only over one of the slow links in `link.rs`.
+//! The machines share a bridge, form a chain, or reach each other only over one of the slow links in `link.rs`.
 //!
 //! A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
 
@@ -281,4 +281,36 @@ fn a_rollback_on_the_server_reaches_every_folder() {
     let report = run_sequence("the rollback", &steps, None).expect("no violation");
     let done = report.trace.iter().filter(|it| !it.contains("# refused"));
     assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_chain_with_two_forwarding_members_breaks_no_property() {
+    const OPENING: &str = "join n2 none; settle; join n3 none; settle; join n4 share; settle;
+        write n1 a/1 large; sync n1 a/1 all; replicas n4 2; push n4 b/1 large; put n4 b/2 large all;
+        add n1 large command; settle; purge n4 a/1 whole; write-and-kill n4 top large; start n4; settle";
+    // These features can cut the chain, and the checks take running nodes for reachable.
+    const CUTTING: [&str; 4] = ["members", "losses", "outages", "links"];
+    let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
+    for seed in (first_seed..).take(rounds("CELLFS_TEST_CELL_CHAIN_SEQUENCES", 1)) {
+        let (mut cell, mut report) = (Cell::found(None), RunReport::default());
+        cell.is_chain = true;
+        cell.apply_network_cut();
+        for step in parse_steps(OPENING).expect("valid steps") {
+            step.take(&mut cell)
+                .unwrap_or_else(|why| panic!("{step}: {why:?}"));
+            cell.apply_expiry();
+        }
+        let status = cell.run(1, &["status"]).text();
+        assert!(status.contains("through n2, n3"), "{status}");
+        let mut steps = generate::generate(seed);
+        steps.retain(|it| !CUTTING.contains(&it.feature()));
+        let violation = take_steps(&mut cell, &steps, &mut report);
+        assert!(
+            violation.is_none(),
+            "seed {seed}: {violation:#?}\n{}",
+            report.trace.join("\n")
+        );
+    }
 }

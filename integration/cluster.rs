@@ -8,6 +8,7 @@ mod detours;
 mod drops;
 mod hour;
 mod levels;
+mod nearby;
 mod observers;
 mod refusals;
 mod routers;

@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh]
+#                      [gossip] [copies] [wan] [ssh] [cell]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -20,6 +20,7 @@
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
 #         70 GB of disk; `benches/bench-copies.py --help` has smaller sizes and single parts.
+# cell    Measures a cell of 200 nodes beside one of 20. Needs root, 16 GB of memory, 12 GB of disk and 15 minutes.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 # wan     Compares cellfs with Syncthing 2 and rsync on emulated slow links. Needs root, and takes over
 #         an hour. Installs Syncthing 2 with micromamba if necessary, and downloads Django's sources
@@ -152,6 +153,12 @@ if wanted copies; then
     cargo build --release --locked --quiet
     machine
     benches/bench-copies.py "$target/release/cellfs"
+fi
+
+if wanted cell; then
+    cargo build --release --locked --quiet
+    machine
+    benches/bench-large-cell.py "$target/release/cellfs"
 fi
 
 if wanted wan; then

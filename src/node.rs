@@ -6,6 +6,7 @@
 //! Invariant: a commit is announced only after the commit is durable locally. Threads: a tokio
 //! runtime for sockets and child processes, a thread per volume, and the FUSE workers.
 
+mod discovery;
 mod handlers;
 mod join;
 mod restart;

@@ -143,6 +143,8 @@ pub(super) struct Cell {
     pub(super) has_layout: bool,
     /// Whether the number of copies has changed since the cell last settled.
     pub(super) has_new_number: bool,
+    /// Whether each machine hears only the two with the neighbouring numbers.
+    pub(super) is_chain: bool,
     /// The heads that nodes had after their writes.
     heads: BTreeSet<String>,
     pub(super) lab: TestCluster,
@@ -176,6 +178,7 @@ impl Cell {
             days_passed: 0,
             has_layout: false,
             has_new_number: false,
+            is_chain: false,
             heads: BTreeSet::new(),
             lab,
             relay,
@@ -230,7 +233,10 @@ impl Cell {
     /// Makes the network follow [`Machine::is_cut_off`]. Both sides reach the mirror's server.
     pub(super) fn apply_network_cut(&self) {
         let side = |it: Node| self.machines.get(&it).map(|it| it.is_cut_off);
-        let is_cut = |a, b| side(a).zip(side(b)).is_some_and(|(a, b)| a != b);
+        let is_cut = |a: Node, b| {
+            let is_far = self.is_chain && a.abs_diff(b) > 1;
+            side(a).zip(side(b)).is_some_and(|(a, b)| is_far || a != b)
+        };
         self.net.allow_only(|a, b| !is_cut(a, b));
     }
 

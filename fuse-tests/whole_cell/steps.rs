@@ -168,6 +168,10 @@ pub(super) struct Step {
 }
 
 impl Step {
+    pub(super) fn feature(&self) -> &'static str {
+        self.kind.feature
+    }
+
     fn parse(text: &str) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let name = words.next().unwrap_or_default();

@@ -1,12 +1,16 @@
 //! Members behind masquerading routers and in chains, which need other members to reach each other.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use testkit::fresh_noise;
 
 use crate::harness::net::{TestNetwork, sh};
-use crate::harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, copies, wait_until};
+use crate::harness::observers::BackgroundProcess;
+use crate::harness::{
+    RunningNode, SOON, TestCluster, TestNodeBuilder, copies, program, wait_until,
+};
 
 /// What a home router does to the packets of its laptop.
 #[derive(Clone, Copy)]
@@ -17,9 +21,13 @@ enum RouterKind {
     Strict,
     /// Lets no UDP pass.
     TcpOnly,
+    /// Lets nothing pass.
+    Closed,
 }
 
 /// A server in namespace 1, which is also the internet. The laptops 2 and 3 are behind the routers 4 and 5.
+///
+/// The routers have addresses that look public, because miniupnpd refuses the ranges for tests.
 fn build_homes(kinds: [RouterKind; 2]) -> TestNetwork {
     let net = TestNetwork::bare(5, false);
     let server = net.name(1);
@@ -32,26 +40,27 @@ fn build_homes(kinds: [RouterKind; 2]) -> TestNetwork {
             RouterKind::Plain => ("", ""),
             RouterKind::Strict => ("fully-random", ""),
             RouterKind::TcpOnly => ("", "meta l4proto udp drop;"),
+            RouterKind::Closed => ("", "drop;"),
         };
         sh(&format!(
             "ip -n {server} link add home{n} type veth peer name wan netns {router}
              ip -n {router} link add lan type veth peer name eth0 netns {laptop}
              up() {{ ip -n $1 addr add $3/24 dev $2; ip -n $1 link set $2 up; }}
-             up {server} home{n} 198.18.{n}.1; up {router} wan 198.18.{n}.2
+             up {server} home{n} 11.18.{n}.1; up {router} wan 11.18.{n}.2
              up {router} lan 192.168.1.1; up {laptop} eth0 192.168.1.2
-             ip -n {router} route add default via 198.18.{n}.1; ip -n {laptop} route add default via 192.168.1.1
+             ip -n {router} route add default via 11.18.{n}.1; ip -n {laptop} route add default via 192.168.1.1
              ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1
              ip netns exec {router} nft 'table ip home {{
                  chain out {{ type nat hook postrouting priority 100; oifname wan masquerade {ports}; }}
                  chain in {{ type filter hook input priority 0; iifname wan ct state new drop; }}
-                 chain pass {{ type filter hook forward priority 0; {filter} iifname wan ct state new drop; }}
+                 chain pass {{ type filter hook forward priority 0; {filter} ct status dnat accept; iifname wan ct state new drop; }}
              }}'"
         ));
     }
     net
 }
 
-fn node_in(net: &TestNetwork, lab: &TestCluster, n: usize) -> TestNodeBuilder {
+pub(super) fn node_in(net: &TestNetwork, lab: &TestCluster, n: usize) -> TestNodeBuilder {
     net.node(lab, n).listen("0.0.0.0:3838")
 }
 
@@ -66,7 +75,7 @@ fn start_homes(net: &TestNetwork, lab: &TestCluster, server_args: &[&str]) -> [R
 }
 
 /// Returns the path to a peer and the names of its forwarders, or nothing without a connection.
-fn path_to(node: &RunningNode, name: &str) -> String {
+pub(super) fn path_to(node: &RunningNode, name: &str) -> String {
     let peers = node.status().peers;
     let name_of = |id: &String| {
         peers
@@ -84,7 +93,7 @@ fn path_to(node: &RunningNode, name: &str) -> String {
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-fn wait_for_path(node: &RunningNode, name: &str, is_right: impl Fn(&str) -> bool) {
+pub(super) fn wait_for_path(node: &RunningNode, name: &str, is_right: impl Fn(&str) -> bool) {
     wait_until(
         SOON,
         || is_right(&path_to(node, name)),
@@ -102,8 +111,44 @@ fn pass_large_file(from: &RunningNode, to: &RunningNode, name: &str) {
 fn use_every_direction(a: &RunningNode, b: &RunningNode) {
     pass_large_file(a, b, "there");
     pass_large_file(b, a, "back");
-    a.write("note", "text");
+    sync_and_heal(a, b);
+}
+
+/// The second copy of a file can come only from the other of the two nodes.
+fn sync_and_heal(a: &RunningNode, b: &RunningNode) {
+    a.cli(&["replicas", "1"]);
+    a.write("healed", fresh_noise(5 << 20));
     a.cli(&["sync", "--on", "all", "--timeout", "60s"]);
+    let wait_for_copies = |count| {
+        let has_count = || {
+            let file = copies::where_file(a, "healed");
+            [a, b]
+                .iter()
+                .filter(|it| copies::copy_on_node(&file, it).0)
+                .count()
+                == count
+        };
+        wait_until(SOON, has_count, || a.cli(&["layout"]));
+    };
+    wait_for_copies(1);
+    a.cli(&["replicas", "2"]);
+    wait_for_copies(2);
+}
+
+/// Returns the exit code and the output of `cellfs doctor` on the node's machine.
+fn ask_doctor(net: &TestNetwork, n: usize, node: &RunningNode) -> (Option<i32>, String) {
+    let [nsenter, namespace] = net.nsenter_prefix(n);
+    let mut doctor = Command::new(nsenter);
+    doctor
+        .arg(namespace)
+        .arg(program())
+        .arg("doctor")
+        .env("CELLFS_STATE", node.state());
+    let output = doctor.output().expect("it runs");
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 #[needs::fuse]
@@ -130,6 +175,11 @@ fn laptops_punch_holes_fall_back_and_outlast_the_server() {
     drop(server.kill());
     wait_for_path(&a, "n1", str::is_empty);
     assert!(a.cli(&["status"]).contains("last seen"));
+    let (code, findings) = ask_doctor(&net, 2, &a);
+    assert!(
+        code == Some(6) && findings.contains("Fix: start cellfs on n1"),
+        "{findings}"
+    );
     pass_large_file(&b, &a, "alone");
 }
 
@@ -139,6 +189,18 @@ fn check_forwarding_behind(kinds: [RouterKind; 2]) {
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
     use_every_direction(&a, &b);
     assert!(b.cli(&["status"]).contains("through n1"));
+    let (code, findings) = ask_doctor(&net, 3, &b);
+    assert!(
+        findings.contains("green   member  n2: through n1"),
+        "{findings}"
+    );
+    let is_udp_closed = matches!(kinds[1], RouterKind::TcpOnly);
+    assert_eq!(
+        findings.contains("Fix: allow UDP"),
+        is_udp_closed,
+        "{findings}"
+    );
+    assert!(!is_udp_closed || code == Some(6));
 }
 
 #[needs::fuse]
@@ -185,6 +247,132 @@ fn a_large_file_obeys_the_rate_of_a_forwarder_and_survives_its_death() {
         || fs::read(b.at("large")).is_ok_and(|it| it == large),
         || b.cli(&["status"]),
     );
+    sync_and_heal(&a, &b);
+}
+
+/// Runs a program with a configuration file on the router of laptop 2.
+fn start_on_router(
+    net: &TestNetwork,
+    lab: &TestCluster,
+    words: &[&str],
+    settings: &str,
+) -> BackgroundProcess {
+    let ([nsenter, namespace], file) = (net.nsenter_prefix(4), lab.path("router.conf"));
+    fs::write(&file, settings).expect("written");
+    let mut command = Command::new(nsenter);
+    BackgroundProcess::spawn(
+        command.arg(namespace).args(words).arg(file),
+        lab.path("router.log"),
+    )
+}
+
+fn wait_for_router_port(net: &TestNetwork, port: u16) {
+    let list = || {
+        sh(&format!(
+            "ip netns exec {} ss -Hlnt 'sport = :{port}'",
+            net.name(4)
+        ))
+    };
+    wait_until(
+        SOON,
+        || !list().is_empty(),
+        || format!("nothing listens on {port}"),
+    );
+}
+
+fn check_port_mapping(switches: &str) {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let nft = |words: &str| sh(&format!("ip netns exec {} nft '{words}'", net.name(4)));
+    nft("table inet filter { chain miniupnpd {}; chain prerouting_miniupnpd {}; chain postrouting_miniupnpd {};
+         chain in { type nat hook prerouting priority -100; jump prerouting_miniupnpd; }; }");
+    let a = node_in(&net, &lab, 2).args(["--port-mapping"]).start();
+    let is_refused = || a.cli(&["status"]).contains("the router has mapped no port");
+    wait_until(SOON, is_refused, || a.log());
+
+    let pid_file = lab.path("router.pid").display().to_string();
+    let settings = format!(
+        "ext_ifname=wan\nlistening_ip=lan\nhttp_port=5000\nuuid=00000000-0000-4000-8000-000000000001\n{switches}"
+    );
+    let _router = start_on_router(
+        &net,
+        &lab,
+        &["/usr/sbin/miniupnpd", "-d", "-P", &pid_file, "-f"],
+        &settings,
+    );
+    let is_up = || {
+        sh(&format!("ip netns exec {} ss -Hlnu", net.name(4)))
+            .lines()
+            .count()
+            > 0
+    };
+    wait_until(SOON, is_up, || "miniupnpd does not listen".to_owned());
+    let a = a.stop().start();
+    wait_until(SOON, || a.log().contains("addr=11.18.2.2:3838"), || a.log());
+    // No member is in between, so only the mapped port leads to the first laptop.
+    let b = node_in(&net, &lab, 3).join(&a.invite(1)).start();
+    wait_for_path(&b, "n2", |path| path == "direct");
+    let count_mappings = || {
+        nft("list chain inet filter prerouting_miniupnpd")
+            .matches("dnat")
+            .count()
+    };
+    assert_eq!(count_mappings(), 2);
+    drop(a.stop());
+    assert_eq!(count_mappings(), 0);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_router_maps_the_port_by_nat_pmp() {
+    check_port_mapping("enable_natpmp=yes\nenable_upnp=no\n");
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_router_maps_the_port_by_upnp() {
+    check_port_mapping("enable_natpmp=no\nenable_upnp=yes\n");
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn a_laptop_joins_and_works_through_an_http_proxy() {
+    let (lab, net) = (
+        TestCluster::new(),
+        build_homes([RouterKind::Closed, RouterKind::Plain]),
+    );
+    let settings = "Port 3128\nListen 192.168.1.1\nBasicAuth ann secret\nConnectPort 3838\n";
+    let _proxy = start_on_router(&net, &lab, &["tinyproxy", "-d", "-c"], settings);
+    wait_for_router_port(&net, 3128);
+    let server = node_in(&net, &lab, 1)
+        .args(["--advertise", "192.0.2.1"])
+        .start();
+    let token = server.cli(&["invite", "--token"]);
+    let laptop = node_in(&net, &lab, 2)
+        .join("192.0.2.1")
+        .args(["--token", token.trim()]);
+    let wrong = [
+        "--tcp-proxy",
+        "http://ann:wrong@192.168.1.1:3128",
+        "--join-timeout",
+        "1s",
+    ];
+    let refused = laptop.clone().args(wrong).spawn();
+    let log = refused.log_path();
+    assert_eq!(refused.wait_for_exit(), Some(1));
+    let log = fs::read_to_string(log).expect("a log");
+    assert!(
+        log.contains("the proxy 192.168.1.1:3128") && !log.contains("ann:"),
+        "{log}"
+    );
+    let laptop = laptop
+        .args(["--tcp-proxy", "http://ann:secret@192.168.1.1:3128"])
+        .start();
+    wait_for_path(&laptop, "n1", |path| path == "tcp");
+    pass_large_file(&server, &laptop, "there");
+    pass_large_file(&laptop, &server, "back");
 }
 
 /// Starts a chain in which each node hears only its two neighbours. The inner nodes keep no large file.
@@ -254,7 +442,7 @@ fn nodes_with_only_ipv6_join_by_host_over_tcp_and_contact_nobody_else() {
             "ip -n {ns} addr add fd00::{own}/64 dev eth0 nodad; ip -n {ns} link set eth0 up
              ip -n {ns} -6 route add default via fd00::{other}; ip -n {ns} route add default dev eth0
              ip netns exec {ns} nft 'table inet watch {{ chain out {{ type filter hook output priority 0;
-                 oifname lo accept; meta l4proto {{ icmp, igmp, icmpv6 }} accept
+                 oifname lo accept; meta l4proto {{ icmp, igmp, icmpv6 }} accept; ip6 daddr ff02::fb accept
                  ip6 daddr fd00::{other} meta l4proto tcp accept; ip6 daddr fd00::{other} drop; counter drop; }}; }}'"
         ));
     }

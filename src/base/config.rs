@@ -26,7 +26,7 @@ use crate::base::{duration, size};
 
 pub use file::KEYS;
 pub use proxy::{ProxyOptions, PublicUrl};
-pub use reach::ReachOptions;
+pub use reach::{ReachOptions, TcpProxy};
 pub use share::{ShareOptions, parse_weight, parse_zone};
 pub use ssh::SshOptions;
 
@@ -168,6 +168,16 @@ pub struct ConfigLayer {
     pub forward: Option<bool>,
     /// The limit of that traffic.
     pub forward_rate: Option<String>,
+    /// Whether the node uses multicast DNS.
+    pub mdns: Option<bool>,
+    /// Whether new nodes nearby can find the cell.
+    pub discoverable: Option<bool>,
+    /// Whether a new node joins a cell nearby.
+    pub discover: Option<bool>,
+    /// Whether the node asks the router for its port.
+    pub port_mapping: Option<bool>,
+    /// The URL of an HTTP proxy.
+    pub tcp_proxy: Option<SecretText>,
     /// Filter of log lines.
     pub log: Option<String>,
     /// Form of log lines.
@@ -390,6 +400,11 @@ impl ConfigLayer {
             advertise: self.advertise.or(below.advertise),
             forward: self.forward.or(below.forward),
             forward_rate: self.forward_rate.or(below.forward_rate),
+            mdns: self.mdns.or(below.mdns),
+            discoverable: self.discoverable.or(below.discoverable),
+            discover: self.discover.or(below.discover),
+            port_mapping: self.port_mapping.or(below.port_mapping),
+            tcp_proxy: self.tcp_proxy.or(below.tcp_proxy),
             log: self.log.or(below.log),
             log_format: self.log_format.or(below.log_format),
         }

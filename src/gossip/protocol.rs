@@ -268,7 +268,7 @@ impl GossipProtocol {
                 .set_root(first.map(|(key, _)| key).filter(|_| is_large));
         }
         if std::mem::take(&mut self.overlay.is_changed) {
-            let neighbors = self.overlay.links.keys().map(|key| (*key, false));
+            let neighbors = self.overlay.links.keys().copied();
             self.router.set_neighbors(&neighbors.collect(), now);
         }
     }

@@ -7,14 +7,13 @@
 //! partitions, for as long as the log keeps a broadcast.
 //!
 //! Invariant: [`BroadcastRouter::accept`] returns true at most once for an id. Pure logic: callers
-//! pass the time, choose the neighbours and drain the outbox. Callers: the library's protocol, and
-//! the announcements of a cell.
+//! pass the time, choose the neighbours and drain the outbox.
 
 mod log;
 mod seen;
 mod tree;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -110,8 +109,6 @@ pub(crate) enum RouterMessage {
 
 #[derive(Debug, Default)]
 struct RouterLink {
-    /// The neighbour understands only payloads, so it gets all of them.
-    is_plain: bool,
     is_child: bool,
     beacon: Option<TreeBeacon>,
     /// When the last status arrived, and the uptime in that status.
@@ -179,13 +176,12 @@ impl BroadcastRouter {
         self.tree.as_ref()?.parent
     }
 
-    /// Replaces the neighbours. Each has a key and a flag that says whether it is plain.
-    pub(crate) fn set_neighbors(&mut self, neighbors: &BTreeMap<u64, bool>, now: Duration) {
-        self.links
-            .retain(|peer, link| neighbors.get(peer) == Some(&link.is_plain));
-        for (&peer, &is_plain) in neighbors {
+    /// Replaces the neighbours.
+    pub(crate) fn set_neighbors(&mut self, neighbors: &BTreeSet<u64>, now: Duration) {
+        self.links.retain(|peer, _| neighbors.contains(peer));
+        for &peer in neighbors {
             if !self.links.contains_key(&peer) {
-                self.links.entry(peer).or_default().is_plain = is_plain;
+                self.links.entry(peer).or_default();
                 self.send_status(peer, true, now);
             }
         }
@@ -228,15 +224,12 @@ impl BroadcastRouter {
         for (&peer, link) in &self.links {
             let is_edge =
                 |tree: &TreePosition| is_pushed && (link.is_child || tree.parent == Some(peer));
-            if (link.is_plain || tree.is_none_or(is_edge)) && !holders.contains(&peer) {
+            if tree.is_none_or(is_edge) && !holders.contains(&peer) {
                 let message = RouterMessage::Payload(payload.forwarded());
                 self.outbox.push((peer, message));
             }
         }
-        // Plain neighbours never fetch.
-        if self.links.is_empty() || self.links.values().any(|link| !link.is_plain) {
-            self.log.push(payload.clone(), holders, now);
-        }
+        self.log.push(payload.clone(), holders, now);
         self.log.expire(now, self.timing.retention);
         if self.log.weight_from(self.round_position) >= ANNOUNCE_WEIGHT {
             self.send_statuses(true, now);
@@ -258,7 +251,7 @@ impl BroadcastRouter {
 
     /// Handles a neighbour's status.
     pub(crate) fn hear_status(&mut self, peer: u64, status: &LinkStatus, now: Duration) {
-        if self.links.get(&peer).is_none_or(|link| link.is_plain) {
+        if !self.links.contains_key(&peer) {
             return;
         }
         let mut has_all = status.ids.len() <= IDS_MAX;
@@ -378,7 +371,7 @@ impl BroadcastRouter {
 
     fn send_status(&mut self, peer: u64, wants_answer: bool, now: Duration) {
         let is_graft = self.parent() == Some(peer);
-        let Some(link) = self.links.get_mut(&peer).filter(|link| !link.is_plain) else {
+        let Some(link) = self.links.get_mut(&peer) else {
             return;
         };
         link.acknowledged = link.acknowledged.max(self.log.start());

@@ -13,6 +13,7 @@ mod atomic_file;
 mod configuration;
 mod conflicts;
 mod copies;
+mod doctor;
 mod eval;
 mod export;
 mod history;
@@ -89,6 +90,8 @@ enum CliCommand {
     Umount(umount::UmountArgs),
     /// Show the node's status
     Status(status::StatusArgs),
+    /// Check the machine and the path to each member, and name the fixes
+    Doctor(doctor::DoctorArgs),
     /// List the cell's members and pending nodes
     Members(OutputArgs),
     /// Print events as they happen, or run a command for each
@@ -211,6 +214,7 @@ impl CliCommand {
             Self::Serve(a) => start::serve(&a, process),
             Self::Umount(a) => umount::run(&a),
             Self::Status(a) => status::run(&a),
+            Self::Doctor(a) => doctor::run(&a),
             Self::Members(a) => members::list(&a),
             Self::Watch(a) => watch::run(&a),
             Self::Kv(a) => kv::run(a),

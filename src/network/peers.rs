@@ -1,7 +1,7 @@
 //! Cell membership and communication between nodes.
 //!
 //! Controls admission ([`CellMembership`], tickets, pairing codes, the replicated membership log),
-//! keeps an encrypted connection to every reachable member, floods signed announcements, gossips
+//! connects to every reachable member with encryption, floods signed announcements, gossips
 //! small state, and carries requests. Payloads are opaque to the module.
 //!
 //! Invariants: a node without a valid certificate receives nothing but a refusal. Remote input is
@@ -22,6 +22,7 @@ mod cell;
 mod config;
 mod congestion;
 mod core;
+mod demand;
 mod dial;
 mod error;
 mod events;
@@ -35,6 +36,7 @@ mod grant;
 mod handler;
 mod handshake_permits;
 mod hello;
+mod http_proxy;
 mod invites;
 mod join;
 mod key;
@@ -42,12 +44,14 @@ mod large_cell;
 mod link;
 mod members;
 mod membership_log;
+mod mesh;
+mod nearby;
 mod nodeinfo;
 mod observed;
 mod pending;
+mod port_mapping;
 mod proxy;
 mod route;
-mod routing;
 mod secret;
 mod session;
 mod set_sync;
@@ -60,14 +64,15 @@ mod throttle;
 mod ticket;
 mod transport;
 mod tunnel;
+mod usage;
 mod verifier;
 mod verifier_sync;
 mod wire;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -85,11 +90,12 @@ use self::throttle::Direction;
 use self::ticket::TICKET_NODES_MAX;
 use self::transport::QuicTransport;
 use self::tunnel::TunnelHub;
-use crate::base::clock;
 use crate::base::compression::CompressionEffort;
+use crate::base::config::TcpProxy;
 use crate::base::id::NodeId;
 use crate::base::rate_limits::RateLimits;
 use crate::base::sync::lock;
+use crate::base::{clock, timeouts};
 use crate::network::replicated_set::SetReplica;
 
 pub use self::cell::CellMembership;
@@ -103,6 +109,7 @@ pub use self::hello::PROTOCOL_VERSION;
 pub use self::join::ConfirmPairing;
 pub use self::key::{NodeKey, verify};
 pub use self::members::{MemberInfo, MemberState, PeerPath};
+pub use self::nearby::{NearbyCell, find_nearby_cells};
 pub use self::nodeinfo::{NodeInfo, fetch_node_info};
 pub use self::silence::{PeerSilent, limit_silence};
 pub use self::streams::{RecvStream, SendStream};
@@ -114,6 +121,7 @@ const LEAVE_LINGER: Duration = Duration::from_secs(2);
 /// Handle to the running peer network.
 pub struct PeerNetwork {
     core: Arc<PeerContext>,
+    started: Instant,
 }
 
 impl fmt::Debug for PeerNetwork {
@@ -139,6 +147,7 @@ impl PeerNetwork {
         handler: Arc<dyn PeerRequestHandler>,
     ) -> Result<(Arc<Self>, mpsc::Receiver<PeerEvent>), PeersError> {
         let transport = QuicTransport::bind(&config.key, config.listen).await?;
+        let transport = transport.with_proxy(config.reach.tcp_proxy.clone());
         let (events, from) = PeerEventSender::new();
         let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
         let known = core.with_log(|log| log.statuses().clone());
@@ -148,6 +157,15 @@ impl PeerNetwork {
         let unused = core.invites.lock().await.unused_terms(core.me, now_s);
         verifier_sync::add_own(&core, unused).await;
         members::publish(&core);
+        let started = Instant::now();
+        demand::update_plan(&core, &mut Instant::now());
+        core.spawn_job("peer-plan", demand::keep_planning);
+        if core.config.reach.uses_mdns && !core.config.listen.ip().is_loopback() {
+            core.spawn_job("peer-nearby", nearby::run);
+        }
+        if core.config.reach.maps_port {
+            core.spawn_job("port-mapping", port_mapping::run);
+        }
         let diallers = Arc::default();
         core.spawn_job("peer-dial", move |core| {
             dial::keep_dialling(core, Arc::clone(&diallers))
@@ -158,11 +176,10 @@ impl PeerNetwork {
         core.spawn_job("peer-housekeeping", members::run_housekeeping);
         core.spawn_job("gossip", gossip_tasks::run_chitchat);
         core.spawn_job("gossip-rounds", gossip_tasks::observe);
-        core.spawn_job("announcements", large_cell::run_timer);
         core.spawn_job("membership-save", PeerContext::save_on_change);
         core.spawn_job("membership-sync", set_sync::replicate_log);
         core.spawn_job("verifier-sync", verifier_sync::replicate);
-        Ok((Arc::new(Self { core }), from))
+        Ok((Arc::new(Self { core, started }), from))
     }
 
     /// Returns the local node's id.
@@ -199,7 +216,7 @@ impl PeerNetwork {
 
     /// Opens a stream to a member's [`PeerRequestHandler`], if the member is connected.
     pub(super) async fn open_stream(&self, peer: NodeId) -> Option<(SendStream, RecvStream)> {
-        let link = self.core.link(peer)?;
+        let link = demand::reach(&self.core, peer).await?;
         link.open_request(LinkRequestKind::Application).await.ok()
     }
 
@@ -209,7 +226,7 @@ impl PeerNetwork {
         peer: NodeId,
         is_urgent: bool,
     ) -> Option<(SendStream, RecvStream)> {
-        let link = self.core.link(peer)?;
+        let link = demand::reach(&self.core, peer).await?;
         let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await else {
             return self.open_stream(peer).await;
         };
@@ -232,7 +249,8 @@ impl PeerNetwork {
     /// Returns whether a connected member can compress and resume transfers. Release 0.1.0 cannot.
     #[must_use]
     pub fn can_resume(&self, peer: NodeId) -> bool {
-        self.core.link(peer).is_some_and(|link| link.can_resume)
+        let link = self.core.link(peer);
+        link.map_or_else(|| self.core.demand.is_available(peer), |it| it.can_resume)
     }
 
     /// Returns how hard to compress for a member, by the present speed of the link.
@@ -305,19 +323,62 @@ impl PeerNetwork {
         }
     }
 
-    /// Returns the connected members with round-trip times, nearest first.
+    /// Returns the connected members with round-trip times, nearest first. Those of [`Self::list_on_demand`] come
+    /// last, with the longest known time.
     #[must_use]
     pub fn connected(&self) -> Vec<(NodeId, Duration)> {
         let describe = |link: &Arc<PeerLink>| (link.node, link.conn.rtt().unwrap_or(Duration::MAX));
         let mut all: Vec<_> = self.core.links().iter().map(describe).collect();
         all.sort_by_key(|(_, rtt)| *rtt);
+        let mut unlinked = self.core.demand.list_available();
+        all.iter().for_each(|it| _ = unlinked.remove(&it.0));
+        let longest = all.last().map_or(Duration::ZERO, |it| it.1);
+        all.extend(unlinked.into_iter().map(|node| (node, longest)));
         all
     }
 
-    /// Returns whether a member lacks a link only because the first dial is still under way.
+    /// Returns the connected members for which a request must first make a link. Only a large cell has any.
+    #[must_use]
+    pub fn list_on_demand(&self) -> BTreeSet<NodeId> {
+        let mut members = self.core.demand.list_available();
+        members.retain(|it| self.core.link(*it).is_none());
+        members
+    }
+
+    /// Returns how long to gather changes before a pass over all members. That is zero in a small cell.
+    #[must_use]
+    pub fn gathering_time(&self) -> Duration {
+        self.core.demand.gathering_time()
+    }
+
+    /// Returns whether the cell is too large for a link to every member.
+    #[must_use]
+    pub fn is_large_cell(&self) -> bool {
+        self.core.demand.is_large()
+    }
+
+    /// Returns whether a member is not connected only because the first dial or the first gossip is under way.
     #[must_use]
     pub fn awaits_first_dial(&self, node: NodeId) -> bool {
-        dial::addrs_to_dial(&self.core, node).is_some() && !lock(&self.core.tried).contains(&node)
+        let core = &self.core;
+        let awaits_gossip = core.demand.is_large() && self.started.elapsed() < timeouts::DIAL;
+        let is_awaited = awaits_gossip || dial::addrs_to_dial(core, node).is_some();
+        is_awaited
+            && node != core.me
+            && !core.is_connected(node)
+            && !lock(&core.tried).contains(&node)
+    }
+
+    /// Returns the proxy for TCP connections to other nodes.
+    #[must_use]
+    pub fn tcp_proxy(&self) -> Option<&TcpProxy> {
+        self.core.config.reach.tcp_proxy.as_ref()
+    }
+
+    /// Returns why the router has not mapped the node's port, if it was asked to.
+    #[must_use]
+    pub fn describe_mapping_failure(&self) -> Option<String> {
+        lock(&self.core.mapping).clone()?.err()
     }
 
     /// Returns the bytes received from and sent to a member since this node started, or `None` if

@@ -14,6 +14,7 @@ pub(crate) fn loopback_config(dir: &TempDir, name: &str) -> PeerConfig {
     let listen = "127.0.0.1:0".parse().unwrap();
     let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
     config.gossip_interval = Duration::from_millis(100);
+    config.reach.uses_mdns = false;
     config
 }
 
@@ -46,7 +47,7 @@ impl TestMember {
         let dir = TempDir::new().unwrap();
         let mut config = loopback_config(&dir, "joiner");
         // Only the joiner can dial, so no second connection replaces the link and ends its requests.
-        config.advertise = vec!["127.0.0.1:0".parse().unwrap()];
+        config.reach.advertise = vec!["127.0.0.1:0".parse().unwrap()];
         let ticket = self.peers.invite(1, Duration::from_secs(3600)).await;
         let ticket = ticket.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket).await;

@@ -17,6 +17,7 @@ mod coordinator;
 mod delta_bases;
 mod download;
 mod entry;
+mod repeats;
 mod scheduler;
 #[cfg(test)]
 mod tests;

@@ -83,6 +83,13 @@ pub(super) async fn load_or_join_cell(
     }
     match loaded {
         Ok(cell) => return Ok((cell, MembershipOrigin::Loaded)),
+        Err(
+            PeersError::NoCell | PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left),
+        ) if options.reach.discovers => {
+            let targets = super::discovery::find_targets(options, readiness).await?;
+            let cell = join_with_retries((&targets, None), options, config, readiness).await?;
+            return Ok((cell, MembershipOrigin::Joined));
+        }
         Err(PeersError::NoCell) if options.join.is_empty() && secret.is_some() => {
             let what = "a secret of `cellfs secret replace` needs a running member";
             return Err(CommandError::usage(what).hint("name one with --join HOST"));

@@ -85,9 +85,13 @@ async fn serve(
         &options.name,
     );
     config.rate_limits = options.rate_limits;
-    (config.forwards, config.forward_rate) = (options.reach.forwards, options.reach.forward_rate);
-    config.advertise.clone_from(&options.reach.advertise);
-    for addr in config.advertise.iter_mut().filter(|it| it.port() == 0) {
+    config.reach = options.reach.clone();
+    for addr in config
+        .reach
+        .advertise
+        .iter_mut()
+        .filter(|it| it.port() == 0)
+    {
         addr.set_port(bound.port());
     }
     config.is_paused = crate::services::replication::traffic::was_paused(&options.state);

@@ -198,6 +198,13 @@ pub(crate) async fn run(service: Arc<EventService>) {
         let (is_done, members_due) = pass.unwrap_or_default();
         let due = Instant::now() + if is_done { IDLE_CHECK } else { RETRY_DELAY };
         let due = members_due.map_or(due, |members_due| members_due.min(due));
+        let members_are_due = async {
+            service.state.members_changed.notified().await;
+            let gathering_time = service.members.gathering_time();
+            if !gathering_time.is_zero() {
+                sleep(gathering_time).await;
+            }
+        };
         let batch_is_due = async {
             let _ = changes.changed().await;
             sleep(BATCH_DELAY).await;
@@ -206,7 +213,7 @@ pub(crate) async fn run(service: Arc<EventService>) {
             // The links that close at shutdown are no lost members.
             biased;
             () = service.stop.cancelled() => return,
-            () = service.state.members_changed.notified() => {}
+            () = members_are_due => {}
             () = batch_is_due => {}
             () = sleep_until(due) => {}
         }

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
@@ -212,6 +213,13 @@ impl MemberService {
         let disk = rustix::fs::statvfs(self.options.state.as_path())?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+    }
+
+    /// See [`PeerNetwork::gathering_time`].
+    pub(crate) fn gathering_time(&self) -> Duration {
+        self.peers()
+            .map(|it| it.gathering_time())
+            .unwrap_or_default()
     }
 
     pub(crate) fn has_connected_peers(&self) -> bool {

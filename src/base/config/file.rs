@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 37] = [
+pub const KEYS: [&str; 42] = [
     "join",
     "join-timeout",
     "token",
@@ -43,6 +43,11 @@ pub const KEYS: [&str; 37] = [
     "advertise",
     "forward",
     "forward-rate",
+    "mdns",
+    "discoverable",
+    "discover",
+    "port-mapping",
+    "tcp-proxy",
     "log",
     "log-format",
 ];

@@ -63,6 +63,10 @@ pub(super) struct JoinArgs {
         value_delimiter = ','
     )]
     pub(super) join: Vec<String>,
+    /// Join a cell on the local network whose member runs with --discoverable
+    #[arg(long, env = "CELLFS_DISCOVER", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    discover: Option<bool>,
     /// How long a new node waits for a member to answer [default: 5min]
     #[arg(long, value_name = "DURATION", env = "CELLFS_JOIN_TIMEOUT")]
     join_timeout: Option<String>,
@@ -128,6 +132,26 @@ pub(super) struct NetworkArgs {
     /// Most bytes per second to forward, or none [default: 10M]
     #[arg(long, value_name = "SIZE", env = "CELLFS_FORWARD_RATE")]
     forward_rate: Option<String>,
+    /// Find members on the local network by multicast DNS [default: true]
+    #[arg(long, env = "CELLFS_MDNS", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    mdns: Option<bool>,
+    /// Let new nodes on the local network find the cell with --discover
+    #[arg(long, env = "CELLFS_DISCOVERABLE", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    discoverable: Option<bool>,
+    /// Ask the router for the port by NAT-PMP or UPnP
+    #[arg(long, env = "CELLFS_PORT_MAPPING", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    port_mapping: Option<bool>,
+    /// HTTP proxy for members that UDP does not reach, as http://HOST:PORT [default: none]
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "CELLFS_TCP_PROXY",
+        hide_env_values = true
+    )]
+    pub(super) tcp_proxy: Option<String>,
     /// Shell command that gets each push, HTTP write and SFTP write as JSON and may refuse it
     #[arg(long, value_name = "CMD", env = "CELLFS_BEFORE_ACCEPT")]
     pub(super) before_accept: Option<String>,
@@ -281,6 +305,11 @@ impl NodeArgs {
             advertise: list(&self.network.advertise),
             forward: self.network.forward,
             forward_rate: self.network.forward_rate.clone(),
+            mdns: self.network.mdns,
+            discoverable: self.network.discoverable,
+            discover: self.joining.discover,
+            port_mapping: self.network.port_mapping,
+            tcp_proxy: self.network.tcp_proxy.clone().map(SecretText),
             log: self.logging.log.clone(),
             log_format: self.logging.log_format.map(|f| match f {
                 LogFormatArg::Text => LogFormat::Text,

@@ -308,6 +308,9 @@ fn spawn_background(
     if let Some(secret) = &args.joining.secret {
         command.env("CELLFS_SECRET", secret);
     }
+    if let Some(proxy) = &args.network.tcp_proxy {
+        command.env("CELLFS_TCP_PROXY", proxy);
+    }
     if !options.join.is_empty() {
         command.env("CELLFS_JOIN", options.join.join(","));
     }
@@ -336,7 +339,7 @@ fn spawn_background(
 
 /// Returns the child's arguments, without secrets, tokens and tickets.
 fn child_args(args: &[OsString]) -> Vec<OsString> {
-    const SECRET: [&str; 3] = ["--token", "--join", "--secret"];
+    const SECRET: [&str; 4] = ["--token", "--join", "--secret", "--tcp-proxy"];
     let mut copy: Vec<OsString> = Vec::new();
     let mut words = args.iter();
     while let Some(word) = words.next() {

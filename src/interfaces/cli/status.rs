@@ -145,13 +145,14 @@ fn print_tables(status: &NodeStatus) -> CommandResult<()> {
 }
 
 /// Returns the way to a peer, or when it was last connected.
-fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<String> {
+pub(super) fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<String> {
     let name_of = |id: &String| Some(all.iter().find(|it| it.node == *id)?.name.as_str());
     let via: Vec<_> = peer.via.iter().filter_map(name_of).collect();
     Some(match peer.path.as_deref() {
         None => format!("last seen {}", format_time(peer.last_seen?)),
         Some(_) if !via.is_empty() => format!("through {}", via.join(", ")),
         Some("local") => "local network".to_owned(),
+        Some("on-demand") => "on demand".to_owned(),
         Some("tcp") => "TCP".to_owned(),
         Some(other) => other.to_owned(),
     })
@@ -191,10 +192,18 @@ fn print_health(report: &HealthReport, json: bool) -> CommandResult<()> {
             print_line(format!("  {:<6}  {}", reason.status.name(), reason.message))?;
         }
     }
-    let code = match report.status {
+    exit_with(report.status, "the node is")
+}
+
+/// Fails with the exit code of a color, unless it is green. The message is `subject` and the color.
+pub(super) fn exit_with(color: HealthColor, subject: &str) -> CommandResult<()> {
+    let code = match color {
         HealthColor::Green => return Ok(()),
         HealthColor::Yellow => CommandExitCode::Yellow,
         HealthColor::Red => CommandExitCode::Red,
     };
-    Err(CommandError::new(code, format!("the node is {color}")))
+    Err(CommandError::new(
+        code,
+        format!("{subject} {}", color.name()),
+    ))
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
+use futures::future::OptionFuture;
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
@@ -29,7 +30,7 @@ use super::streams::{RecvStream, SendStream};
 use super::ticket::{ADDRS_MAX, TokenName};
 use super::transport::{CloseReason, QuicConnection};
 use super::wire::{read_frame, write_frame};
-use super::{cell, proxy, secret};
+use super::{cell, demand, proxy, secret};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
@@ -118,7 +119,8 @@ async fn by_token(
         let mut all = r.statuses().keys().copied();
         all.find(|n| name.names_issuer(*n) && r.may_write(*n))
     });
-    let Some(link) = issuer.and_then(|n| core.link(n)) else {
+    let link = OptionFuture::from(issuer.map(|it| demand::reach(core, it)));
+    let Some(Some(link)) = link.await else {
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     let asked = async {

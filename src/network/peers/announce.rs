@@ -1,4 +1,4 @@
-//! Sends and receives announcements: the flood signs and verifies, and the router forwards.
+//! Sends and receives announcements: the flood signs and verifies, and this file passes them on.
 
 use std::sync::atomic::Ordering;
 
@@ -6,11 +6,10 @@ use bytes::Bytes;
 
 use super::core::PeerContext;
 use super::events::PeerEvent;
-use super::flood::{self, VerifiedFloodMessage};
-use super::large_cell;
+use super::flood;
+use super::link::PeerLink;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
-use crate::gossip::router::BroadcastPayload;
 
 impl PeerContext {
     /// Signs and sends an announcement.
@@ -19,8 +18,8 @@ impl PeerContext {
         let bytes = flood::sign(self.key(), self.cell, self.generation, number, payload);
         // Mark the announcement as seen, so an echo is ignored.
         let own = lock(&self.flood).accept(&bytes, self.cell, |_| true);
-        if let Some(own) = own {
-            self.forward(&own, bytes.into(), None);
+        if own.is_some() {
+            self.forward(&bytes.into(), [None; 2]);
         }
     }
 
@@ -30,17 +29,25 @@ impl PeerContext {
         let Some(heard) = heard else {
             return;
         };
-        self.forward(&heard, Bytes::copy_from_slice(bytes), from);
+        self.forward(&Bytes::copy_from_slice(bytes), [Some(heard.author), from]);
         self.events.emit(PeerEvent::Announce {
             author: heard.author,
             payload: heard.payload,
         });
     }
 
-    fn forward(&self, verified: &VerifiedFloodMessage, bytes: Bytes, from: Option<NodeId>) {
-        let payload = BroadcastPayload::new(verified.id, bytes);
-        large_cell::route(self, Some(verified.author), |routing, now| {
-            routing.forward(&payload, from, now);
-        });
+    /// Passes an announcement on, except to the members that are known to have it.
+    fn forward(&self, bytes: &Bytes, holders: [Option<NodeId>; 2]) {
+        let mut links = self.links();
+        // A large cell has few links, and may need each of them.
+        if !self.demand.is_large() {
+            let place = links.partition_point(|link| link.node < self.me);
+            let measure = |link: &PeerLink| link.conn.rtt().map_or(u128::MAX, |it| it.as_micros());
+            let peers: Vec<_> = links.into_iter().map(|it| (measure(&it), it)).collect();
+            links = flood::choose_recipients(&peers, place);
+        }
+        for link in links.iter().filter(|it| !holders.contains(&Some(it.node))) {
+            link.send_announce(bytes.clone());
+        }
     }
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
+use super::mesh::SMALL_CELL_MEMBERS_MAX;
+use crate::base::config::ReachOptions;
 use crate::base::jobs::Jobs;
 use crate::base::rate_limits::RateLimits;
 use crate::base::timeouts;
-use crate::gossip::router::FLOOD_MEMBERS_MAX;
 
 /// Settings for starting the peer network.
 #[derive(Debug, Clone)]
@@ -32,16 +33,14 @@ pub struct PeerConfig {
     pub is_paused: bool,
     /// How long a dial of a join waits for an answer.
     pub join_dial_timeout: Duration,
-    /// Addresses advertised to peers. If empty, the machine's local addresses are used.
-    pub advertise: Vec<SocketAddr>,
-    /// Whether the node forwards packets between other members.
-    pub forwards: bool,
-    /// The most bytes per second that it forwards.
-    pub forward_rate: Option<u64>,
+    /// How members find and reach the node. The addresses must have ports.
+    pub reach: ReachOptions,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
-    /// A cell with more members uses the tree of announcements and partial digests.
+    /// A cell with more members keeps few links, and gossips with partial digests.
     pub small_cell_members_max: usize,
+    /// A link that a large cell has made on demand ends after this much time without use.
+    pub link_idle_max: Duration,
     /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
     /// Supervises the tasks that live as long as the network.
@@ -62,13 +61,12 @@ impl PeerConfig {
             rate_limits: RateLimits::default(),
             is_paused: false,
             join_dial_timeout: timeouts::DIAL,
-            advertise: Vec::new(),
-            forwards: true,
-            forward_rate: None,
+            reach: ReachOptions::default(),
             refuses_first_release: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
-            small_cell_members_max: FLOOD_MEMBERS_MAX,
+            small_cell_members_max: SMALL_CELL_MEMBERS_MAX,
+            link_idle_max: Duration::from_secs(30),
         }
     }
 }

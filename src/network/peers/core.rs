@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use super::cell::{self, AddressBook, CellMembership, CellPaths};
 use super::config::PeerConfig;
+use super::demand::{self, DemandState};
 use super::error::{PeerRefusal, PeersError};
 use super::events::{PeerEvent, PeerEventSender};
 use super::files;
@@ -30,7 +31,6 @@ use super::hello::{
 };
 use super::invites::InviteLedger;
 use super::key::NodeKey;
-use super::large_cell::LargeCellState;
 use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
@@ -43,6 +43,7 @@ use super::verifier::VerifierSet;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, jobs};
+use crate::gossip::table::StateTable;
 use crate::network::replicated_set::ReplicatedSet;
 
 /// Clock skew above this many seconds is reported.
@@ -73,7 +74,13 @@ pub(crate) struct PeerContext {
     former_traffic: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
-    pub(super) large_cell: LargeCellState,
+    /// The gossiped state, for partial digests.
+    pub(super) state_table: Mutex<StateTable<NodeId>>,
+    pub(super) demand: DemandState,
+    /// The addresses at which members announce themselves on the local network.
+    pub(super) nearby: Mutex<BTreeMap<NodeId, Vec<SocketAddr>>>,
+    /// The address that the router leads to this node, or why it has refused.
+    pub(super) mapping: Mutex<Option<Result<SocketAddr, String>>>,
     pub(super) forwarding: ForwardingState,
     /// When the last link to each member ended, in Unix milliseconds.
     pub(super) last_seen_ms: Mutex<BTreeMap<NodeId, u64>>,
@@ -122,7 +129,10 @@ impl PeerContext {
             former_traffic: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
-            large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
+            state_table: Mutex::new(StateTable::new(cell.me, generation)),
+            demand: DemandState::default(),
+            nearby: Mutex::default(),
+            mapping: Mutex::default(),
             forwarding: ForwardingState::new(&config),
             last_seen_ms: Mutex::default(),
             blocked: Mutex::default(),
@@ -263,7 +273,6 @@ impl PeerContext {
             }
         }
         self.unsaved.notify_one();
-        self.large_cell.note_change();
         self.emit_membership_changes(&before, &after);
         lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
         for link in self.links() {
@@ -336,7 +345,10 @@ impl PeerContext {
     /// Saves the log and the address book after every change, until shutdown.
     pub(crate) async fn save_on_change(self: Arc<Self>) {
         while self.until_stopped(self.unsaved.notified()).await.is_some() {
-            tokio::time::sleep(SAVE_DELAY).await;
+            self.until_stopped(tokio::time::sleep(
+                SAVE_DELAY.max(self.demand.gathering_time()),
+            ))
+            .await;
             jobs::try_round("could not store the membership", self.save()).await;
         }
     }
@@ -411,11 +423,11 @@ impl PeerContext {
             let old = links.insert(link.node, Arc::clone(link));
             old.inspect(|old| self.add_former_traffic(old))
         };
-        self.large_cell.note_change();
+        self.demand.note_link(link.node);
         link.conn.trust();
         lock(&self.refusals).remove(&link.node);
         if let Some(old) = &old {
-            old.conn.close(CloseReason::Duplicate);
+            demand::finish_duplicate(self, old);
         }
         let (node, addr) = (link.node, link.conn.addr());
         self.record_addrs(node, addr, &hello.addrs);
@@ -447,21 +459,38 @@ impl PeerContext {
         true
     }
 
+    /// Stops using a link. Returns false if it is not the member's current link.
+    pub(super) fn unregister_link(&self, link: &Arc<PeerLink>) -> bool {
+        let mut links = lock(&self.links);
+        let is_current = links
+            .get(&link.node)
+            .is_some_and(|it| Arc::ptr_eq(it, link));
+        if is_current {
+            lock(&self.tried).insert(link.node);
+            links.remove(&link.node);
+            self.add_former_traffic(link);
+        }
+        is_current
+    }
+
     /// Unregisters a link after the connection has ended.
     pub(crate) fn drop_link(&self, link: &Arc<PeerLink>) {
-        let mut links = lock(&self.links);
-        let current = links.get(&link.node);
-        if !current.is_some_and(|it| Arc::ptr_eq(it, link)) {
-            return;
+        if self.unregister_link(link) {
+            self.demand.note_broken_link(link.node);
+            self.report_down(link.node);
+            self.notify_changed();
         }
-        lock(&self.tried).insert(link.node);
-        links.remove(&link.node);
-        self.add_former_traffic(link);
-        drop(links);
-        lock(&self.last_seen_ms).insert(link.node, clock::now_ms());
-        self.large_cell.note_change();
-        self.events.emit(PeerEvent::Down { node: link.node });
-        self.notify_changed();
+    }
+
+    /// Reports that a member is no longer connected.
+    pub(super) fn report_down(&self, node: NodeId) {
+        lock(&self.last_seen_ms).insert(node, clock::now_ms());
+        self.events.emit(PeerEvent::Down { node });
+    }
+
+    /// Returns whether a member has a link, or gets one when a request needs it.
+    pub(super) fn is_connected(&self, node: NodeId) -> bool {
+        self.link(node).is_some() || self.demand.is_available(node)
     }
 
     /// Returns whether the node is blocked.
@@ -526,12 +555,15 @@ impl PeerContext {
 
     /// Returns the addresses advertised to peers.
     pub(crate) fn own_addrs(&self) -> Vec<SocketAddr> {
-        if self.config.advertise.is_empty() {
-            return self.transport.addrs();
-        }
-        let mut addrs = self.config.advertise.clone();
-        addrs.truncate(ADDRS_MAX);
-        addrs
+        let listed = match self.config.reach.advertise.is_empty() {
+            true => self.transport.addrs(),
+            false => self.config.reach.advertise.clone(),
+        };
+        distinct_addrs(self.mapped_addr().iter().chain(&listed), ADDRS_MAX)
+    }
+
+    pub(super) fn mapped_addr(&self) -> Option<SocketAddr> {
+        lock(&self.mapping).clone()?.ok()
     }
 
     /// Returns the known addresses of a node.

@@ -1,4 +1,4 @@
-//! Establishes connections: the acceptor, and a dialler per member.
+//! Establishes connections: the acceptor, and a dialler for each member that needs a link.
 //!
 //! Invariants: a member has at most one short and one slow dial in flight, and the node at most
 //! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most [`BACKOFF_MAX`] plus their timeout
@@ -8,9 +8,11 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{Either, select};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::{self, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -22,11 +24,11 @@ use super::hello::HandshakeError;
 use super::join::unreachable;
 use super::key::random_below;
 use super::link::PeerLink;
-use super::ticket::NodeAddr;
+use super::ticket::{NodeAddr, distinct_addrs};
 use super::transport::{
     ALPN_PEER, CloseReason, ConnectionEnd, DialError, IncomingConnection, QuicConnection,
 };
-use super::{admit, forwarding, gossip_tasks, hello, session};
+use super::{admit, demand, forwarding, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{jobs, timeouts};
@@ -46,6 +48,8 @@ const UNAUTHENTICATED_MAX: usize = 256;
 const UNVALIDATED_MAX: usize = 64;
 /// The node with the larger id delays the first dial, to avoid duplicate connections.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(150);
+/// A request waits this long for a direct path, before the dial also tries other members.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(700);
 
 /// Accepts connections until the port closes.
 pub(crate) async fn accept(core: Arc<PeerContext>) {
@@ -123,10 +127,13 @@ async fn run_link(
     let hello = handshake.hello.clone();
     let (link, queues, control) = PeerLink::new(conn, handshake, core.throttle.clone());
     let guard = LinkGuard(Arc::clone(&core), Arc::clone(&link));
-    if !core.register_link(&link, &hello) {
-        return link.conn.close(CloseReason::Duplicate);
+    if core.register_link(&link, &hello) {
+        gossip_tasks::greet(&core, &link);
+    } else if demand::finish_duplicate(&core, &link) {
+        link.conn.trust();
+    } else {
+        return;
     }
-    gossip_tasks::greet(&core, &link);
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
     drop(guard);
@@ -180,7 +187,7 @@ impl Default for MemberDiallers {
     }
 }
 
-/// Keeps one dialler per member. The panic of a dialler becomes the job's.
+/// Keeps one dialler for each wanted member. The panic of a dialler becomes the job's.
 pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<MemberDiallers>>) {
     let MemberDiallers {
         tasks,
@@ -190,7 +197,10 @@ pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<Me
     let mut changes = core.changes.subscribe();
     loop {
         let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
-        for node in members.into_iter().filter(|node| *node != core.me) {
+        for node in members
+            .into_iter()
+            .filter(|node| *node != core.me && core.demand.wants(*node))
+        {
             by_member.entry(node).or_insert_with(|| {
                 let run = dialler(Arc::clone(&core), node, Arc::clone(slots));
                 tasks.spawn(core.track(run)).id()
@@ -214,12 +224,12 @@ pub(crate) async fn keep_dialling(core: Arc<PeerContext>, diallers: Arc<Mutex<Me
 
 async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]>) {
     let core = &core;
-    if core.me > node {
+    if core.me > node && !core.demand.is_awaited(node) {
         sleep(TIE_BREAK_DELAY).await;
     }
     let (mut backoff, mut refused) = (BACKOFF_MIN, None);
     let mut changes = core.changes.subscribe();
-    while !core.is_stopped() && core.is_member(node) {
+    while !core.is_stopped() && core.is_member(node) && core.demand.wants(node) {
         if addrs_to_dial(core, node).is_none() {
             backoff = BACKOFF_MIN;
             core.until_stopped(changes.changed()).await;
@@ -245,7 +255,7 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
         let Some(conn) = conn else { continue };
         let started = Instant::now();
         if !handle_outgoing(core, conn, &mut refused).await {
-            lock(&core.tried).insert(node);
+            demand::note_failed_dial(core, node);
         }
         // Reset the backoff after a long-lived connection.
         if started.elapsed() > 2 * BACKOFF_MAX {
@@ -257,8 +267,13 @@ async fn dialler(core: Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]
 
 /// Returns the addresses of a member that needs a dial.
 pub(super) fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<SocketAddr>> {
-    let is_wanted = core.is_member(node) && core.link(node).is_none() && !core.is_blocked(node);
-    Some(core.addrs_of(node)).filter(|addrs| is_wanted && !addrs.is_empty())
+    let is_wanted = core.demand.wants(node) && core.is_member(node) && !core.is_blocked(node);
+    if !is_wanted || core.link(node).is_some() {
+        return None;
+    }
+    let nearby = lock(&core.nearby).get(&node).cloned().unwrap_or_default();
+    let addrs = distinct_addrs(nearby.iter().chain(&core.addrs_of(node)), usize::MAX);
+    Some(addrs).filter(|it| !it.is_empty())
 }
 
 /// Dials until there is a connection. Returns `None` if the member no longer needs one.
@@ -277,7 +292,7 @@ async fn dial_repeatedly(
             Err(error) => error,
         };
         drop(slot);
-        lock(&core.tried).insert(node);
+        demand::note_failed_dial(core, node);
         tracing::debug!(peer = ?node, %error, "could not dial");
         if matches!(error, DialError::Refused) {
             // The member answers in time, so the short dials are enough for a while.
@@ -302,10 +317,25 @@ async fn dial_any_path(
     addrs: &[SocketAddr],
     limit: Duration,
 ) -> Result<QuicConnection, DialError> {
-    match core.transport.dial(node, addrs, ALPN_PEER, limit).await {
-        Err(DialError::Failed(_)) if forwarding::choose_route(core, node) => {
-            core.transport.dial_forwarded(node, limit).await
-        }
+    let mut direct = pin!(core.transport.dial(node, addrs, ALPN_PEER, limit));
+    let forwarded = pin!(async {
+        forwarding::choose_route(core, node).then_some(())?;
+        core.transport.dial_forwarded(node, limit).await.ok()
+    });
+    let first = match core.demand.is_awaited(node) {
+        true => timeout(DIRECT_HEAD_START, &mut direct).await.ok(),
+        false => Some(direct.as_mut().await),
+    };
+    let (direct, forwarded) = match first {
+        Some(direct) => (direct, forwarded),
+        None => match select(direct, forwarded).await {
+            Either::Left(direct_is_first) => direct_is_first,
+            Either::Right((Some(conn), _)) => return Ok(conn),
+            Either::Right((None, direct)) => return direct.await,
+        },
+    };
+    match direct {
+        Err(error @ DialError::Failed(_)) => forwarded.await.ok_or(error),
         direct => direct,
     }
 }
@@ -325,7 +355,16 @@ async fn handle_outgoing(
     match core.handshake(&conn).await {
         Ok(handshake) => {
             *refused = None;
-            run_link(Arc::clone(core), conn, handshake).await;
+            let mut changes = core.changes.subscribe();
+            let mut run = Box::pin(run_link(Arc::clone(core), conn, handshake));
+            let set_aside =
+                async { while changes.changed().await.is_ok() && core.link(node).is_some() {} };
+            tokio::select! {
+                biased;
+                () = &mut run => {}
+                // The member's last requests on the old link must not delay a new one.
+                () = set_aside => core.spawn(run),
+            }
             return true;
         }
         Err(HandshakeError::Duplicate) => return true,

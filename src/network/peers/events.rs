@@ -19,14 +19,14 @@ const EVENTS_MAX: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerEvent {
-    /// A connection was established.
+    /// A member is connected. In a large cell, each new link to a connected member repeats the event.
     Up {
         /// The connected node.
         node: NodeId,
         /// The node's current address.
         addr: Option<SocketAddr>,
     },
-    /// A connection was closed.
+    /// A member is no longer connected.
     Down {
         /// The disconnected node.
         node: NodeId,

@@ -12,16 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::key::{NodeKey, SignedBytes, take_random};
 use super::wire;
 use crate::base::id::NodeId;
-use crate::gossip::hash::hash_bytes;
-use crate::gossip::router::BroadcastId;
 
 /// Largest payload.
 pub const ANNOUNCE_BYTES_MAX: usize = 64 << 10;
 /// How far an author's announcements may arrive out of order.
 const WINDOW: u64 = 1024;
 const WORDS: usize = 16;
-/// Smallest number of peers to pass an announcement to.
-const FANOUT_MIN: usize = 5;
+/// The number of peers to which a node of a small cell passes an announcement.
+const FANOUT: usize = 5;
 const DOMAIN: &[u8] = b"cellfs announcement v1\0";
 
 /// The signed part of an announcement.
@@ -39,7 +37,6 @@ struct FloodBody {
 #[derive(Debug)]
 pub(crate) struct VerifiedFloodMessage {
     pub(crate) author: NodeId,
-    pub(crate) id: BroadcastId,
     pub(crate) payload: Vec<u8>,
 }
 
@@ -134,10 +131,6 @@ impl FloodFilter {
         window.mark_seen(body.epoch, body.number);
         Some(VerifiedFloodMessage {
             author: body.author,
-            id: BroadcastId {
-                stream: hash_bytes(&[&body.author.0[..], &body.epoch.to_le_bytes()].concat()),
-                number: body.number,
-            },
             payload: body.payload,
         })
     }
@@ -148,37 +141,25 @@ impl FloodFilter {
     }
 }
 
-/// How many peers an announcement is passed to in a cell of `nodes`: max(5, 3 log10 N).
-pub(crate) fn fanout(nodes: usize) -> usize {
-    // Each step is a third of a decade, so their number is 3 log10 N, rounded down.
-    let steps = [3, 5, 10, 22, 47, 100, 216, 465, 1000, 2155, 4642, 10_000];
-    FANOUT_MIN.max(steps.partition_point(|step| *step <= nodes))
-}
-
 /// Chooses the recipients of an announcement: the two neighbours of position `place` on the ring of
 /// ids, then the nearest peers, then random peers. `peers` holds round-trip times and is sorted by
 /// id.
 ///
 /// The ring guarantees delivery in a full mesh. A purely random choice would miss one node in
 /// e^fanout.
-pub(crate) fn choose_recipients<T: Clone>(
-    peers: &[(u128, T)],
-    place: usize,
-    nodes: usize,
-) -> Vec<T> {
-    let want = fanout(nodes);
+pub(crate) fn choose_recipients<T: Clone>(peers: &[(u128, T)], place: usize) -> Vec<T> {
     let count = peers.len();
-    if count <= want {
+    if count <= FANOUT {
         return peers.iter().map(|(_, p)| p.clone()).collect();
     }
     let mut rest: Vec<usize> = (0..count).collect();
     let mut chosen = vec![place % count, (place + count - 1) % count];
     rest.retain(|at| !chosen.contains(at));
     rest.sort_by_key(|at| peers.get(*at).map(|(rtt, _)| *rtt));
-    let mut far = rest.split_off((want - chosen.len()).div_ceil(2).min(rest.len()));
+    let mut far = rest.split_off((FANOUT - chosen.len()).div_ceil(2).min(rest.len()));
     chosen.append(&mut rest);
     let random = std::iter::from_fn(|| take_random(&mut far));
-    let chosen = chosen.into_iter().chain(random).take(want);
+    let chosen = chosen.into_iter().chain(random).take(FANOUT);
     chosen.map(|at| peers[at].1.clone()).collect()
 }
 
@@ -245,21 +226,18 @@ mod tests {
     }
 
     #[test]
-    fn the_fanout_grows_slowly_and_mixes_near_and_far() {
-        assert_eq!(fanout(2), 5);
-        assert_eq!(fanout(64), 5);
-        assert_eq!(fanout(1000), 9);
+    fn the_recipients_mix_near_and_far() {
         let peers: Vec<_> = (0..50_u128).map(|n| (n, n)).collect();
-        let chosen = choose_recipients(&peers, 30, 51);
+        let chosen = choose_recipients(&peers, 30);
         assert_eq!(chosen.len(), 5);
         assert!(chosen.starts_with(&[30, 29, 0, 1]));
-        assert!(choose_recipients(&peers, 50, 51).starts_with(&[0, 49]));
-        assert_eq!(choose_recipients(&peers[..3], 1, 4).len(), 3);
+        assert!(choose_recipients(&peers, 50).starts_with(&[0, 49]));
+        assert_eq!(choose_recipients(&peers[..3], 1).len(), 3);
     }
 
     #[test]
     fn flood_reaches_every_node_in_a_full_mesh() {
-        for nodes in [2_usize, 7, 12, 64, 300] {
+        for nodes in [2_usize, 7, 12, 32] {
             let rtt = |a: usize, b: usize| ((a * 7919 + b * 104_729) % 1000) as u128;
             let mut told = vec![false; nodes];
             let mut queue = vec![0];
@@ -267,7 +245,7 @@ mod tests {
             while let Some(at) = queue.pop() {
                 let others = (0..nodes).filter(|o| *o != at);
                 let peers: Vec<_> = others.map(|o| (rtt(at, o), o)).collect();
-                for next in choose_recipients(&peers, at, nodes) {
+                for next in choose_recipients(&peers, at) {
                     if !std::mem::replace(&mut told[next], true) {
                         queue.push(next);
                     }

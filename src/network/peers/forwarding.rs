@@ -15,10 +15,11 @@ use tokio::sync::mpsc;
 
 use super::config::PeerConfig;
 use super::core::PeerContext;
-use super::gossip::KEY_UNLINKED;
+use super::gossip::KEY_LINKS;
 use super::key::take_random;
 use super::link::PeerLink;
-use super::route::{self, HopId, PieceJoiner, Route, RouteStep};
+use super::mesh::LinkList;
+use super::route::{HopId, PieceJoiner, Route, RouteStep};
 use super::throttle::{Direction, LinkThrottle, NodeThrottle, PeerLocality};
 use crate::base::id::NodeId;
 use crate::base::jobs;
@@ -56,7 +57,7 @@ impl ForwardingState {
     pub(super) fn new(config: &PeerConfig) -> Self {
         let (transit, waiting) = mpsc::channel(TRANSIT_QUEUE_MAX);
         let limits = RateLimits {
-            upload: config.forward_rate,
+            upload: config.reach.forward_rate,
             ..RateLimits::default()
         };
         Self {
@@ -94,18 +95,28 @@ impl ForwardingState {
 }
 
 /// Returns whether a link can be a step of a route.
-fn carries_routes(link: &PeerLink) -> bool {
+pub(super) fn carries_routes(link: &PeerLink) -> bool {
     link.knows_routes && !link.conn.is_forwarded()
 }
 
-/// Gossips the members that this node cannot forward to. Without the key, the node forwards nothing.
+/// Gossips the direct links of this node.
 pub(super) fn publish(core: &PeerContext) {
-    let mut unlinked: Vec<NodeId> = core.with_log(|log| log.members().collect());
-    unlinked
-        .retain(|node| *node != core.me && !core.link(*node).is_some_and(|it| carries_routes(&it)));
-    let value = route::encode_hops(unlinked.into_iter().map(HopId::of));
-    core.gossip
-        .set_own(KEY_UNLINKED, value.filter(|_| core.config.forwards));
+    let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
+    let others = members.into_iter().filter(|it| *it != core.me);
+    let is_linked = |hop: &HopId| core.link_at(*hop).is_some_and(|it| carries_routes(&it));
+    let (linked, unlinked) = others.map(HopId::of).partition(is_linked);
+    let list = LinkList::new(core.config.reach.forwards, linked, unlinked);
+    core.gossip.set_own(KEY_LINKS, Some(list.encode()));
+}
+
+/// Returns the links that the other members gossip.
+pub(super) fn read_link_lists(core: &PeerContext) -> BTreeMap<HopId, LinkList> {
+    let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
+    let read = |member| {
+        let list = LinkList::decode(&core.gossip.value(member, KEY_LINKS)?)?;
+        Some((HopId::of(member), list))
+    };
+    members.into_iter().filter_map(read).collect()
 }
 
 /// Chooses a route to a member for the next dial. Returns whether there is one.
@@ -115,14 +126,12 @@ pub(super) fn choose_route(core: &PeerContext, node: NodeId) -> bool {
     // A random order spreads the load, and lets the next dial avoid a forwarder whose gossip is outdated.
     let shuffled = std::iter::from_fn(|| take_random(&mut links));
     let neighbours: Vec<_> = shuffled.map(|it| HopId::of(it.node)).collect();
-    let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
-    let read_gossip = |member| {
-        let unlinked = route::decode_hops(&core.gossip.value(member, KEY_UNLINKED)?)?;
-        Some((HopId::of(member), unlinked))
-    };
-    let unlinked: BTreeMap<_, _> = members.into_iter().filter_map(read_gossip).collect();
     let to = HopId::of(node);
-    let route = Route::find((HopId::of(core.me), to), &neighbours, &unlinked);
+    let route = Route::find(
+        (HopId::of(core.me), to),
+        &neighbours,
+        &read_link_lists(core),
+    );
     route
         .map(|it| core.forwarding.use_route(to, it, |_| ()))
         .is_some()
@@ -142,6 +151,7 @@ pub(super) fn list_forwarders(core: &PeerContext, node: NodeId) -> Vec<NodeId> {
 
 fn send_datagrams(core: &PeerContext, to: HopId, datagrams: impl IntoIterator<Item = Bytes>) {
     if let Some(link) = core.link_at(to).filter(|it| carries_routes(it)) {
+        link.usage.touch();
         datagrams
             .into_iter()
             .for_each(|it| link.conn.send_datagram(it));
@@ -201,6 +211,7 @@ pub(super) async fn read_datagrams(core: Arc<PeerContext>, link: Arc<PeerLink>) 
         let Some((route, piece)) = Route::unwrap(&bytes) else {
             continue;
         };
+        link.usage.touch();
         let sender = route.sender();
         let is_from_member = core.with_log(|log| {
             (sender.find_in(log.statuses())).is_some_and(|it| log.is_member(*it.0))
@@ -213,7 +224,7 @@ pub(super) async fn read_datagrams(core: Arc<PeerContext>, link: Arc<PeerLink>) 
                     core.transport.tunnels().deliver_forwarded(sender, packet);
                 }
             }
-            Some(RouteStep::ForwardTo(to)) if core.config.forwards => {
+            Some(RouteStep::ForwardTo(to)) if core.config.reach.forwards => {
                 let from = link.throttle.clone();
                 let _dropped_if_full =
                     core.forwarding

@@ -32,8 +32,8 @@ pub const STATE_KEYS_MAX: usize = 2048;
 pub(crate) const RESERVED_PREFIX: &str = "peers/";
 /// Addresses of the node, separated by commas.
 pub(crate) const KEY_ADDRS: &str = "peers/addr";
-/// The members that the node has no direct link to. Absent if the node does not forward.
-pub(crate) const KEY_UNLINKED: &str = "peers/unlinked";
+/// The direct links of the node. Older releases lack the key.
+pub(crate) const KEY_LINKS: &str = "peers/links";
 /// Digest of the node's log.
 pub(crate) const KEY_LOG: &str = "peers/log";
 /// Digest of the node's ticket verifiers.

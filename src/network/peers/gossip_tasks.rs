@@ -19,11 +19,13 @@ use chitchat::{
 };
 use data_encoding::BASE64URL_NOPAD;
 use tokio::sync::mpsc;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
 
 use super::core::PeerContext;
 use super::events::PeerEvent;
-use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, synthetic_addr};
+use super::gossip::{
+    KEY_ADDRS, KEY_LEAVING, KEY_LINKS, KEY_PENDING, RESERVED_PREFIX, synthetic_addr,
+};
 use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
 use super::key::take_random;
 use super::large_cell;
@@ -189,10 +191,17 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
             _ = changes.changed() => pace.note_change(Instant::now()),
             () = sleep_until(pace.next_round().into()) => {
                 let links = core.links().len();
-                let alive = lock(&gossip.alive).len();
-                start_rounds(&core, pace.take_round(Instant::now(), links, alive));
+                // A large cell has no heartbeats to carry, and each of its rounds carries much.
+                let (alive, most) = match core.demand.is_large() {
+                    true => (links, 1),
+                    false => (lock(&gossip.alive).len(), usize::MAX),
+                };
+                start_rounds(&core, pace.take_round(Instant::now(), links, alive).min(most));
             }
             () = core.stopped() => return,
+        }
+        if core.demand.is_large() {
+            sleep(core.demand.gathering_time() / 4).await;
         }
         let Some(handle) = lock(&gossip.handle).clone() else {
             continue;
@@ -201,8 +210,9 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         let mut chitchat = chitchat.lock().await;
         let pushed = sync_own_state(&core, &mut chitchat);
         let changed = read_changes(&core, &chitchat);
-        let alive = live_members(&core, &chitchat, &mut heartbeats);
+        let mut alive = live_members(&core, &chitchat, &mut heartbeats);
         drop(chitchat);
+        alive.append(&mut core.demand.list_available());
         if pushed {
             start_rounds(&core, PUSH_PEERS);
         }
@@ -268,7 +278,7 @@ fn sync_own_state(core: &PeerContext, chitchat: &mut Chitchat) -> bool {
 /// Copies chitchat's versions of the local state into the table of partial digests. With equal
 /// versions, a peer can compare what it hears through either.
 fn mirror_own_state(core: &PeerContext, state: &NodeState) {
-    let mut table = lock(&core.large_cell.table);
+    let mut table = lock(&core.state_table);
     let (key, generation) = (table.own_key(), state.chitchat_id().generation_id);
     table.update(key, |own| {
         if own.generation != generation {
@@ -299,7 +309,7 @@ fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
         (boots.get(node)).is_some_and(|boot| generation.saturating_sub(*boot) > LOOP_RESTARTS_MAX)
     };
     let directory = lock(&core.gossip.directory).clone();
-    let mut table = lock(&core.large_cell.table);
+    let mut table = lock(&core.state_table);
     let former = table
         .records()
         .filter(|(_, r)| !core.is_member(r.identity) || is_undone(&r.identity, r.generation));
@@ -370,6 +380,8 @@ fn emit_changes(core: &PeerContext, changes: GossipChanges) {
             let said: Vec<SocketAddr> = listed.filter_map(|it| it.parse().ok()).collect();
             let seen = core.link(node).and_then(|l| l.conn.addr());
             core.record_addrs(node, seen, &said);
+        } else if key == KEY_LINKS {
+            core.demand.lists_changed.notify_one();
         } else if key.starts_with(KEY_PENDING) {
             core.events.emit(PeerEvent::Pending);
         } else if !key.starts_with(RESERVED_PREFIX) {

@@ -128,7 +128,12 @@ impl CellMembership {
 
 /// Identifies the node at a host. Fails on a protocol mismatch before any secret is used.
 async fn discover_node(config: &PeerConfig, host: &str) -> Result<NodeAddr, PeersError> {
-    let found = fetch_node_info(host, config.join_dial_timeout).await?;
+    let found = fetch_node_info(
+        host,
+        config.reach.tcp_proxy.as_ref(),
+        config.join_dial_timeout,
+    )
+    .await?;
     let (theirs, ours) = (found.protocol, config.protocol);
     if theirs != ours {
         return Err(PeerRefusal::Version { theirs, ours }.into());
@@ -161,6 +166,7 @@ impl<'a> JoinClient<'a> {
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let transport = QuicTransport::bind(&config.key, SocketAddr::new(ip, 0)).await?;
+        let transport = transport.with_proxy(config.reach.tcp_proxy.clone());
         Ok(Self { config, transport })
     }
 
@@ -224,7 +230,7 @@ impl<'a> JoinClient<'a> {
         let request = JoinRequest {
             method,
             name: self.config.name.clone(),
-            addrs: [&[KNOWS_READ_ONLY], &self.config.advertise[..]].concat(),
+            addrs: [&[KNOWS_READ_ONLY], &self.config.reach.advertise[..]].concat(),
         };
         let exchange = async {
             let (mut send, mut recv) = conn.open_bi().await?;

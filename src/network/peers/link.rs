@@ -17,9 +17,10 @@ use super::bulk_connections::BulkPool;
 use super::hello::CompletedHandshake;
 use super::observed::ObservedAddrs;
 use super::statement::SignedStatement;
-use super::streams::{RecvStream, SendStream};
+use super::streams::{self, RecvStream, SendStream};
 use super::throttle::{LinkThrottle, NodeThrottle, PeerLocality};
 use super::transport::QuicConnection;
+use super::usage::LinkUsage;
 use crate::base::id::NodeId;
 
 /// Capacity of the control frame queue. Overflow is dropped.
@@ -60,6 +61,7 @@ pub(super) enum LinkMessageKind {
     Announce = 2,
     LargeCell = 3,
     ObservedAddr = 4,
+    Farewell = 5,
 }
 
 /// A live connection to a member.
@@ -79,6 +81,7 @@ pub(crate) struct PeerLink {
     /// Whether the member takes forwarded packets and reports of its address.
     pub(super) knows_routes: bool,
     pub(super) observed: Mutex<ObservedAddrs>,
+    pub(super) usage: Arc<LinkUsage>,
     pub(super) throttle: LinkThrottle,
     pub(crate) bulk: Arc<BulkPool>,
     control: mpsc::Sender<LinkControlFrame>,
@@ -129,6 +132,7 @@ impl PeerLink {
             can_resume: handshake.can_resume,
             knows_routes: handshake.knows_routes,
             observed: Mutex::default(),
+            usage: LinkUsage::new(),
             bulk: Arc::default(),
             control,
             gossip,
@@ -190,6 +194,13 @@ impl PeerLink {
             .try_send((LinkMessageKind::ObservedAddr, message));
     }
 
+    /// Tells the member that this node makes no more requests on the link. Returns false if the queue is full.
+    pub(super) fn send_farewell(&self) -> bool {
+        self.gossip
+            .try_send((LinkMessageKind::Farewell, Bytes::new()))
+            .is_ok()
+    }
+
     /// Queues an announcement.
     pub(crate) fn send_announce(&self, message: Bytes) {
         let _ = self.announce.try_send(message);
@@ -205,12 +216,14 @@ impl PeerLink {
         Ok(self.throttled((send, recv)))
     }
 
-    /// Subjects the streams of a request to the node's rate limits.
+    /// Subjects the streams of a request to the node's rate limits, and counts them as a use.
     pub(super) fn throttled(
         &self,
         (send, recv): (SendStream, RecvStream),
     ) -> (SendStream, RecvStream) {
         let throttle = &self.throttle;
-        (send.throttled(throttle), recv.throttled(throttle))
+        let mut streams = (send.throttled(throttle), recv.throttled(throttle));
+        streams::count_use(&mut streams, &self.usage);
+        streams
     }
 }

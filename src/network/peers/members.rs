@@ -2,7 +2,7 @@
 //!
 //! The list combines the membership log, liveness from links and gossip, and the pending lists of
 //! every node. No decision depends on the list. Every few seconds, a task republishes the local
-//! addresses and the missing links, and drops expired verifiers, stale joiners and idle bulk connections.
+//! addresses and the links, and drops expired verifiers, stale joiners and idle bulk connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,6 +60,8 @@ pub enum PeerPath {
     Tcp,
     /// Through these members, nearest first.
     Forwarded(Vec<NodeId>),
+    /// No link now, but other members have one. A request makes a link.
+    OnDemand,
 }
 
 fn describe_path(core: &PeerContext, link: &PeerLink) -> PeerPath {
@@ -136,7 +138,8 @@ fn member_info(
     surplus: bool,
 ) -> MemberInfo {
     let (is_us, link) = (node == core.me, core.link(node));
-    let is_alive = link.is_some() || core.gossip.is_alive(node);
+    let is_connected = core.is_connected(node);
+    let is_alive = is_connected || core.gossip.is_alive(node);
     let (name, since_ms, state) = match status {
         MemberStatus::Forgotten { name, since_ms } => (name, since_ms, MemberState::Forgotten),
         MemberStatus::Left { name, since_ms } => (name, since_ms, MemberState::Left),
@@ -165,10 +168,13 @@ fn member_info(
         node,
         name: full_name.unwrap_or(name),
         state,
-        connected: link.is_some(),
+        connected: is_connected,
         addr,
-        path: link.as_ref().map(|it| describe_path(core, it)),
-        last_seen_ms: last_seen_ms.filter(|_| link.is_none()),
+        path: is_connected.then(|| {
+            link.as_ref()
+                .map_or(PeerPath::OnDemand, |it| describe_path(core, it))
+        }),
+        last_seen_ms: last_seen_ms.filter(|_| !is_connected),
         rtt_ms: conn.and_then(|it| Some(it.rtt()?.as_secs_f64() * 1000.0)),
         version,
         since_ms,
@@ -177,9 +183,11 @@ fn member_info(
     }
 }
 
-/// Gossips the local addresses, and the name if the certificate has only its beginning.
+/// Gossips the local addresses, the links, and the name if the certificate has only its beginning.
 pub(crate) fn publish(core: &PeerContext) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
+    // Whoever sees the addresses without the links takes the node for an older release.
+    forwarding::publish(core);
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
     if core.config.name.len() > NODE_NAME_BYTES_MAX {
         core.gossip
@@ -193,7 +201,7 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
     loop {
         let pause = async {
             let _idle = timeout(IDLE_PAUSE, changes.changed()).await;
-            sleep(HOUSEKEEPING_INTERVAL).await;
+            sleep(HOUSEKEEPING_INTERVAL.max(4 * core.demand.gathering_time())).await;
         };
         if core.until_stopped(pause).await.is_none() {
             return;
@@ -201,7 +209,6 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
         verifier_sync::merge(&core, Vec::new()).await;
         observed::refresh(&core).await;
         publish(&core);
-        forwarding::publish(&core);
         prune_pending(&core);
         for link in core.links() {
             link.bulk.close_idle(IDLE_MAX);

@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,13 +16,17 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::error::PeersError;
+use super::http_proxy;
 use super::ticket::{ADDRS_MAX, distinct_addrs};
+use crate::base::config::TcpProxy;
 use crate::base::id::NodeId;
 
 /// Maximum response size, including headers.
 const INFO_BYTES_MAX: u64 = 16 << 10;
 /// Maximum number of addresses tried per host.
 const HOST_ADDRS_MAX: usize = 8;
+/// The wait for a name that a proxy has resolved already.
+const LOOKUP_TIME: Duration = Duration::from_secs(1);
 
 /// The response to `GET /v1/node`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +56,7 @@ pub struct DiscoveredNode {
 /// Fails on a timeout or if the server is not a cellfs node.
 pub async fn fetch_node_info(
     host: &str,
+    proxy: Option<&TcpProxy>,
     dial_timeout: Duration,
 ) -> Result<DiscoveredNode, PeersError> {
     let unreachable = |why: String| PeersError::Unreachable {
@@ -59,17 +65,35 @@ pub async fn fetch_node_info(
     };
     // The connection and the request take a round trip each.
     let limit = 2 * dial_timeout;
-    let fetched = timeout(limit, fetch(host)).await;
-    let fetched =
-        fetched.map_err(|_| unreachable(format!("no answer in {} s", limit.as_secs())))?;
-    fetched.map_err(|error| unreachable(error.to_string()))
+    let mut ways = FuturesUnordered::new();
+    ways.push(limit_time(limit, fetch(host).boxed()));
+    ways.extend(proxy.map(|it| limit_time(limit, fetch_through(it, host).boxed())));
+    let mut failures = Vec::new();
+    while let Some(fetched) = ways.next().await {
+        match fetched {
+            Ok(found) => return Ok(found),
+            Err(why) => failures.push(why),
+        }
+    }
+    Err(unreachable(failures.join("; ")))
+}
+
+async fn limit_time(
+    limit: Duration,
+    way: BoxFuture<'_, io::Result<DiscoveredNode>>,
+) -> Result<DiscoveredNode, String> {
+    let fetched = timeout(limit, way).await;
+    let fetched = fetched.map_err(|_| format!("no answer in {} s", limit.as_secs()))?;
+    fetched.map_err(|error| error.to_string())
 }
 
 async fn fetch(host: &str) -> io::Result<DiscoveredNode> {
     let addrs = lookup_host(host).await?.take(HOST_ADDRS_MAX);
     let mut last = io::Error::other("the name has no address");
     // All at once: an address that drops packets must not use up the time of the others.
-    let mut answers: FuturesUnordered<_> = addrs.map(|addr| discover(host, addr)).collect();
+    let ask =
+        |addr| async move { discover(host, TcpStream::connect(addr).await?, vec![addr]).await };
+    let mut answers: FuturesUnordered<_> = addrs.map(ask).collect();
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(found) => return Ok(found),
@@ -79,8 +103,25 @@ async fn fetch(host: &str) -> io::Result<DiscoveredNode> {
     Err(last)
 }
 
-async fn discover(host: &str, addr: SocketAddr) -> io::Result<DiscoveredNode> {
-    let mut stream = TcpStream::connect(addr).await?;
+async fn fetch_through(proxy: &TcpProxy, host: &str) -> io::Result<DiscoveredNode> {
+    let stream = http_proxy::connect(proxy, host).await?;
+    // Often only the proxy can resolve names. The node's own addresses must then do.
+    let resolved = timeout(LOOKUP_TIME, lookup_host(host)).await;
+    let addrs = resolved
+        .into_iter()
+        .flatten()
+        .flatten()
+        .take(HOST_ADDRS_MAX)
+        .collect();
+    discover(host, stream, addrs).await
+}
+
+/// Asks the node at the other end of `stream`, which has one of the addresses `known`.
+async fn discover(
+    host: &str,
+    mut stream: TcpStream,
+    known: Vec<SocketAddr>,
+) -> io::Result<DiscoveredNode> {
     let request = format!(
         "GET /v1/node HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nConnection: close\r\n\r\n"
     );
@@ -97,7 +138,7 @@ async fn discover(host: &str, addr: SocketAddr) -> io::Result<DiscoveredNode> {
     let malformed = |_| io::Error::other("its node id is malformed");
     Ok(DiscoveredNode {
         node: info.node.parse().map_err(malformed)?,
-        addrs: distinct_addrs([addr].iter().chain(&info.addresses), ADDRS_MAX),
+        addrs: distinct_addrs(known.iter().chain(&info.addresses), ADDRS_MAX),
         protocol: info.protocol,
     })
 }
@@ -162,7 +203,9 @@ mod tests {
             json.len()
         );
         let addr = serve(good.into_bytes()).await;
-        let found = fetch_node_info(&addr.to_string(), DIAL).await.unwrap();
+        let found = fetch_node_info(&addr.to_string(), None, DIAL)
+            .await
+            .unwrap();
         assert_eq!((found.node, found.protocol), (node, 1));
         assert_eq!(found.addrs, [addr, "10.0.0.1:7".parse().unwrap()]);
         for bad in [
@@ -174,10 +217,12 @@ mod tests {
             &[b'a'; 20_000],
         ] {
             let addr = serve(bad.to_vec()).await;
-            let error = fetch_node_info(&addr.to_string(), DIAL).await.unwrap_err();
+            let error = fetch_node_info(&addr.to_string(), None, DIAL)
+                .await
+                .unwrap_err();
             assert!(error.to_string().contains("port is open"), "{error}");
         }
-        assert!(fetch_node_info("127.0.0.1:1", DIAL).await.is_err());
+        assert!(fetch_node_info("127.0.0.1:1", None, DIAL).await.is_err());
     }
 
     proptest! {

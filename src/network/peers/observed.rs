@@ -51,10 +51,8 @@ pub(super) fn receive(core: &PeerContext, from: NodeId, body: &[u8]) {
 pub(super) async fn refresh(core: &Arc<PeerContext>) {
     let links = core.links();
     links.iter().for_each(|link| report(link));
-    let reported: Vec<_> = links
-        .iter()
-        .filter_map(|it| lock(&it.observed).ours)
-        .collect();
+    let reported = links.iter().filter_map(|it| lock(&it.observed).ours);
+    let reported: Vec<_> = core.mapped_addr().into_iter().chain(reported).collect();
     // While no member is connected, the last addresses remain the best guess.
     if !reported.is_empty() {
         let reported = distinct_addrs(reported.iter(), usize::MAX);

@@ -97,7 +97,7 @@ pub(crate) async fn redeem_signed(
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     // A connected issuer counts the uses exactly, so the joiner must try that way again.
-    if core.link(terms.issuer).is_some() {
+    if core.is_connected(terms.issuer) {
         return JoinResponse::refuse(PeerRefusal::Busy);
     }
     let mut invites = core.invites.lock().await;

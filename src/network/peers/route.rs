@@ -1,16 +1,14 @@
 //! Routes through forwarding members: how one is found, and how a packet carries it. Pure.
 //!
-//! Every packet names its whole route, so a forwarding member keeps no state. A member gossips only the
-//! members that it has *no* direct link to, so the gossip is empty while everyone reaches everyone.
+//! Every packet names its whole route, so a forwarding member keeps no state.
 //!
 //! Invariant: a [`Route`] has one to [`FORWARDERS_MAX`] forwarders, and names no node twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use data_encoding::BASE64URL_NOPAD;
 
-use super::gossip::STATE_VALUE_BYTES_MAX;
+use super::mesh::LinkList;
 use crate::base::id::NodeId;
 
 /// The most members between the two ends of a route.
@@ -19,7 +17,7 @@ pub(super) const FORWARDERS_MAX: usize = 3;
 const PIECE_BYTES_MAX: usize = 1000;
 /// The first pieces that wait for their second ones, for each sender.
 const WAITING_PIECES_MAX: usize = 16;
-const HOP_BYTES: usize = 8;
+pub(super) const HOP_BYTES: usize = 8;
 
 /// The start of a node's id. It only steers packets, whose two ends prove their whole keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,18 +38,8 @@ impl HopId {
     }
 }
 
-fn parse_hops(bytes: &[u8]) -> impl Iterator<Item = HopId> {
+pub(super) fn parse_hops(bytes: &[u8]) -> impl Iterator<Item = HopId> {
     bytes.as_chunks().0.iter().copied().map(HopId)
-}
-
-/// Encodes members for gossip. Returns `None` if they are too many for one value.
-pub(super) fn encode_hops(hops: impl Iterator<Item = HopId>) -> Option<String> {
-    let text = BASE64URL_NOPAD.encode(&hops.flat_map(|it| it.0).collect::<Vec<_>>());
-    (text.len() <= STATE_VALUE_BYTES_MAX).then_some(text)
-}
-
-pub(super) fn decode_hops(text: &str) -> Option<BTreeSet<HopId>> {
-    Some(parse_hops(&BASE64URL_NOPAD.decode(text.as_bytes()).ok()?).collect())
 }
 
 /// The sender of a packet, the forwarders, and the receiver.
@@ -72,26 +60,24 @@ impl Route {
         (fits && !(1..hops.len()).any(is_repeated)).then_some(Self(hops))
     }
 
-    /// Finds a shortest route. `neighbours` are the direct links of `me`, best first, and `unlinked` has the
-    /// gossip of the members that forward.
+    /// Finds a shortest route. `neighbours` are the direct links of `me`, best first.
     pub(super) fn find(
         (me, to): (HopId, HopId),
         neighbours: &[HopId],
-        unlinked: &BTreeMap<HopId, BTreeSet<HopId>>,
+        lists: &BTreeMap<HopId, LinkList>,
     ) -> Option<Self> {
-        let mut unvisited: BTreeSet<HopId> = unlinked.keys().copied().collect();
-        unvisited.retain(|it| ![me, to].contains(it));
+        let mut unvisited: BTreeSet<HopId> = lists.keys().copied().collect();
+        unvisited.retain(|it| lists[it].forwards && ![me, to].contains(it));
         let first = neighbours.iter().filter(|it| unvisited.remove(it));
         let mut queue: VecDeque<Vec<HopId>> = first.map(|it| vec![me, *it]).collect();
         while let Some(hops) = queue.pop_front() {
-            let lacks = unlinked.get(hops.last()?)?;
+            let links = lists.get(hops.last()?)?;
             let extended = |next| [hops.as_slice(), &[next]].concat();
-            if !lacks.contains(&to) {
+            if links.has(to) {
                 return Self::new(extended(to));
             }
             if hops.len() <= FORWARDERS_MAX {
-                queue.extend(unvisited.difference(lacks).copied().map(extended));
-                unvisited.retain(|it| lacks.contains(it));
+                queue.extend(links.take_linked(&mut unvisited).into_iter().map(extended));
             }
         }
         None
@@ -212,19 +198,20 @@ mod tests {
                 .collect();
             let is_linked = |a: u8, b: u8| links.contains(&(a.min(b), a.max(b)));
             let forwarders: Vec<u8> = (0..9).filter(|_| rng.u8(..6) > 0).collect();
-            let lacking = |a: u8| (0..9).filter(move |b| !is_linked(a, *b)).map(hop);
-            let gossip = |a: &u8| {
+            let gossip = |a: u8| {
+                let list = |wanted| {
+                    (0..9)
+                        .filter(|b| is_linked(a, *b) == wanted)
+                        .map(hop)
+                        .collect()
+                };
                 (
-                    hop(*a),
-                    decode_hops(&encode_hops(lacking(*a)).unwrap()).unwrap(),
+                    hop(a),
+                    LinkList::new(forwarders.contains(&a), list(true), list(false)),
                 )
             };
             let neighbours: Vec<_> = (1..9).filter(|it| is_linked(0, *it)).map(hop).collect();
-            let route = Route::find(
-                (hop(0), hop(1)),
-                &neighbours,
-                &forwarders.iter().map(gossip).collect(),
-            );
+            let route = Route::find((hop(0), hop(1)), &neighbours, &(0..9).map(gossip).collect());
 
             let mut reached = vec![0];
             let shortest = (1..=FORWARDERS_MAX).find(|_| {

@@ -19,8 +19,7 @@ use super::silence::limit_silence;
 use super::streams::{RecvStream, SendStream};
 use super::transport::{CloseReason, ConnectionEnd};
 use super::wire::{read_frame, write_frame};
-use super::{forwarding, gossip_tasks, large_cell, observed, proxy, verifier_sync};
-use crate::base::id::NodeId;
+use super::{demand, forwarding, gossip_tasks, large_cell, observed, proxy, verifier_sync};
 use crate::base::timeouts;
 use crate::network::frame;
 
@@ -125,11 +124,11 @@ async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
             return;
         };
         let mut recv = recv.throttled(&link.throttle);
-        let (core, node) = (Arc::clone(&core), link.node);
+        let (core, from) = (Arc::clone(&core), Arc::clone(&link));
         let task = async move {
             let read = frame::read_rest(&mut recv, MESSAGE_BYTES_MAX);
             if let Ok(Ok(bytes)) = limit_silence(timeouts::REQUEST, read).await {
-                dispatch_message(&core, node, &bytes);
+                dispatch_message(&core, &from, &bytes);
             }
             drop(slot);
         };
@@ -137,12 +136,14 @@ async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     }
 }
 
-fn dispatch_message(core: &Arc<PeerContext>, from: NodeId, bytes: &[u8]) {
+fn dispatch_message(core: &Arc<PeerContext>, link: &Arc<PeerLink>, bytes: &[u8]) {
+    let from = link.node;
     match bytes.split_first() {
         Some((1, body)) => gossip_tasks::receive(core, from, body),
         Some((2, body)) => core.receive_announcement(body, Some(from)),
         Some((3, body)) => large_cell::receive(core, from, body),
         Some((4, body)) => observed::receive(core, from, body),
+        Some((5, _)) => demand::finish_link(core, link),
         _ => tracing::debug!(peer = ?from, "a message of unknown kind"),
     }
 }
@@ -155,6 +156,8 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
         let task = async move {
             let kind = limit_silence(timeouts::REQUEST, recv.read_u8()).await;
             match kind {
+                // The connection may have been set aside, and then no change of the log closes it.
+                _ if !core.is_member(node) || core.is_blocked(node) => {}
                 Ok(Ok(1)) => core.handler.serve(node, recv, send).await,
                 Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,
                 Ok(Ok(3)) => {
@@ -171,7 +174,7 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
 
 impl PeerLink {
     /// Runs a task that ends with the connection.
-    fn spawn_on(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_on(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(async move {
             tokio::select! {
                 () = task => {}

@@ -15,6 +15,7 @@ use super::bulk_connections::BulkExchange;
 use super::silence::StreamActivity;
 use super::throttle::{Direction, LinkThrottle, StreamThrottle};
 use super::transport::CloseReason;
+use super::usage::{LinkUsage, LinkUse};
 
 /// Waits until a stream may move bytes, and returns how many.
 fn poll_turn(throttle: &mut Option<StreamThrottle>, context: &mut Context<'_>) -> Poll<usize> {
@@ -28,6 +29,11 @@ pub(super) fn of_bulk_exchange(exchange: Arc<BulkExchange>) -> (SendStream, Recv
     (send, recv)
 }
 
+/// Makes the streams of a request count as a use of their link, for as long as one of them exists.
+pub(super) fn count_use((send, recv): &mut (SendStream, RecvStream), usage: &Arc<LinkUsage>) {
+    (send.link_use, recv.link_use) = (Some(usage.begin()), Some(usage.begin()));
+}
+
 /// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
 /// stream, so the reader never mistakes truncated data for complete data.
 #[derive(Debug)]
@@ -36,6 +42,7 @@ pub struct SendStream {
     finished: bool,
     round_trip: Duration,
     throttle: Option<StreamThrottle>,
+    link_use: Option<LinkUse>,
 }
 
 #[derive(Debug)]
@@ -51,6 +58,7 @@ impl SendStream {
             finished: false,
             round_trip,
             throttle: None,
+            link_use: None,
         }
     }
 
@@ -151,6 +159,7 @@ pub struct RecvStream {
     inner: RecvStreamKind,
     round_trip: Duration,
     throttle: Option<StreamThrottle>,
+    link_use: Option<LinkUse>,
 }
 
 #[derive(Debug)]
@@ -165,6 +174,7 @@ impl RecvStream {
             inner,
             round_trip,
             throttle: None,
+            link_use: None,
         }
     }
 

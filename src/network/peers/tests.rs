@@ -5,6 +5,7 @@
 mod admission;
 mod bulk_connections;
 mod flow;
+mod forwarders;
 mod garbage;
 mod hooks;
 mod large_cell;

@@ -35,6 +35,7 @@ use super::streams::{RecvStream, RecvStreamKind, SendStream, SendStreamKind};
 use super::ticket::ADDRS_MAX;
 use super::tunnel::{self, TunnelHub};
 use super::wire;
+use crate::base::config::TcpProxy;
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 
@@ -179,6 +180,7 @@ pub(crate) struct QuicTransport {
     endpoint: Endpoint,
     listen: SocketAddr,
     tunnels: Arc<TunnelHub>,
+    proxy: Option<TcpProxy>,
     /// Whether a handshake has had a long initial round trip; see [`probe_pace`].
     may_close_slowly: Arc<AtomicBool>,
     /// The addresses beyond a router that iroh has been given.
@@ -218,9 +220,15 @@ impl QuicTransport {
             endpoint,
             listen,
             tunnels,
+            proxy: None,
             may_close_slowly: Arc::default(),
             public_addrs: Arc::default(),
         })
+    }
+
+    /// Makes tunnels try a proxy beside the direct way.
+    pub(super) fn with_proxy(self, proxy: Option<TcpProxy>) -> Self {
+        Self { proxy, ..self }
     }
 
     pub(super) fn tunnels(&self) -> &TunnelHub {
@@ -325,9 +333,17 @@ impl QuicTransport {
         let own_port = self.local_addr().port();
         let tunnel = async {
             tokio::time::sleep(UDP_HEAD_START).await;
-            let dials = addrs
-                .iter()
-                .map(|addr| self.tunnels.dial(node, *addr, own_port).boxed());
+            let mut dials = Vec::new();
+            for &addr in addrs {
+                dials.push(self.tunnels.dial(node, (addr, None), own_port).boxed());
+                if self.proxy.is_some() && !addr.ip().is_loopback() {
+                    dials.push(
+                        self.tunnels
+                            .dial(node, (addr, self.proxy.as_ref()), own_port)
+                            .boxed(),
+                    );
+                }
+            }
             match addrs.is_empty() {
                 true => None,
                 false => Some(select_ok(dials).await.ok()?.0),

@@ -31,8 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::bulk_connections::{ALPN_BULK, tolerate_loss};
 use super::handshake_permits::AddressLimiter;
+use super::http_proxy;
 use super::key::NodeKey;
 use super::route::HopId;
+use crate::base::config::TcpProxy;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
@@ -127,13 +129,16 @@ impl TunnelHub {
     pub(super) async fn dial(
         &self,
         node: NodeId,
-        addr: SocketAddr,
+        (addr, proxy): (SocketAddr, Option<&TcpProxy>),
         own_port: u16,
     ) -> io::Result<CustomAddr> {
         let mut config = self.identity.client(ALPN_TUNNEL, node.0)?;
         // The port hands clients with this name to the peer network, and not to HTTP.
         config.alpn_protocols.push(ALPN_BULK.to_vec());
-        let stream = TcpStream::connect(addr).await?;
+        let stream = match proxy {
+            Some(proxy) => http_proxy::connect(proxy, &addr.to_string()).await?,
+            None => TcpStream::connect(addr).await?,
+        };
         tcp::configure(&stream)?;
         tolerate_loss(&stream);
         let tls = TlsConnector::from(Arc::new(config));

@@ -23,6 +23,7 @@ mod file;
 mod pace;
 mod peer;
 mod plan;
+mod search;
 #[cfg(test)]
 mod tests;
 pub(crate) mod upload_queue;
@@ -240,6 +241,8 @@ struct WaitingReader {
 pub(crate) struct ChunkScheduler {
     files: BTreeMap<DownloadId, ScheduledFile>,
     peers: BTreeMap<NodeId, ScheduledPeer>,
+    /// The peers that are queried only for a starving file.
+    unlinked: BTreeSet<NodeId>,
     readers: BTreeMap<ReaderId, WaitingReader>,
     /// The peers with an outstanding request, per chunk.
     requested_from: BTreeMap<(DownloadId, u32), Vec<NodeId>>,

@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 
 use super::entry::{for_each_batch, read_head};
+use super::repeats::RepeatLimiter;
 use super::{TransferContext, TransferService};
 use crate::base::compression::CompressionEffort;
 use crate::base::id::{NodeId, Oid, VolumeName};
@@ -53,6 +54,7 @@ pub(super) struct UploadLimiter {
     recent: Mutex<(VecDeque<(Instant, u64)>, u64)>,
     /// The time of each member's latest request.
     asked_at: Mutex<HashMap<NodeId, Instant>>,
+    repeats: Mutex<RepeatLimiter>,
 }
 
 #[derive(Debug, Default)]
@@ -215,7 +217,16 @@ pub(super) async fn serve_chunk(
 ) -> io::Result<()> {
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
     let (id, class) = (ask.chunk(), ask.class());
-    let Some(slot) = shared.uploads.acquire(peer, class).await else {
+    let is_limited = class == RequestClass::Background
+        && offset.unwrap_or(0) == 0
+        && shared.peers.get().is_some_and(|it| it.is_large_cell());
+    let may_send = || !is_limited || lock(&shared.uploads.repeats).admit(id, Instant::now());
+    let Some(slot) = shared
+        .uploads
+        .acquire(peer, class)
+        .await
+        .filter(|_| may_send())
+    else {
         limit_silence(timeouts::TRANSFER, reply.write_all(&[BUSY])).await??;
         reply.finish();
         return Ok(());

@@ -31,6 +31,7 @@ pub(crate) fn peer_status(
         Some(PeerPath::Local) => (Some("local"), &[][..]),
         Some(PeerPath::Direct) => (Some("direct"), &[][..]),
         Some(PeerPath::Tcp) => (Some("tcp"), &[][..]),
+        Some(PeerPath::OnDemand) => (Some("on-demand"), &[][..]),
         Some(PeerPath::Forwarded(via)) => (Some("forwarded"), &via[..]),
     };
     PeerStatus {
@@ -81,6 +82,7 @@ impl HealthService {
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(crate::base::git_program::describe_absence());
         warnings.extend(self.certificate_problems().into_iter().map(|it| it.1));
+        warnings.extend(peers.and_then(|it| it.describe_mapping_failure()));
         let is_paused = peers.is_some_and(|it| it.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();

@@ -183,7 +183,7 @@ pub(super) async fn contact(
     let to = match address {
         ContactAddress::Node(to) => to.clone(),
         ContactAddress::Host(host) => {
-            let found = fetch_node_info(host, timeouts::DIAL).await?;
+            let found = fetch_node_info(host, peers.tcp_proxy(), timeouts::DIAL).await?;
             NodeAddr {
                 node: found.node,
                 addrs: found.addrs,

@@ -132,7 +132,10 @@ pub(crate) async fn run(
             }
             _ = tick.tick(), if is_fetching => r.dispatch(ReplicationEvent::Tick),
             _ = alive.tick(), if is_fetching => r.report_active_fetches(),
-            _ = sweep.tick(), if is_active => r.sweep(),
+            _ = sweep.tick(), if is_active => {
+                r.sweep();
+                sweep.reset_after(SWEEP_INTERVAL.max(10 * service.members.gathering_time()));
+            }
             _ = cover.tick(), if is_active => r.check_orphaned_heads(),
             _ = idle_sweep.tick(), if !is_active => r.sweep(),
             _ = idle_cover.tick(), if !is_active => r.check_orphaned_heads(),
@@ -291,7 +294,10 @@ impl ReplicationDriver<'_> {
         match e {
             peers::PeerEvent::Up { node, .. } => {
                 self.dispatch(ReplicationEvent::Up(node));
-                self.sweep();
+                let state = self.service.members.peers().map(|it| it.state_of(node));
+                for (key, value) in state.unwrap_or_default() {
+                    self.handle_gossip(node, &key, &value);
+                }
             }
             peers::PeerEvent::Down { node } => self.dispatch(ReplicationEvent::Down(node)),
             peers::PeerEvent::Announce { author, payload } => {

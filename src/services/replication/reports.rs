@@ -14,7 +14,7 @@ pub struct PeerStatus {
     /// The peer's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
-    /// `local`, `direct`, `tcp` or `forwarded`; absent without a connection.
+    /// `local`, `direct`, `tcp`, `forwarded` or `on-demand`; absent without a connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// The ids of the members that forward, nearest first.

@@ -133,7 +133,8 @@ impl PresenceTracker {
         loop {
             let changed = self.ledger.members_changed.notified();
             let _either_way = tokio::time::timeout(INTERVAL, changed).await;
-            tokio::time::sleep(EVENT_DELAY).await;
+            // Every member gossips each absence, so those of a few seconds must pass unseen in a large cell.
+            tokio::time::sleep(EVENT_DELAY.max(20 * self.members.gathering_time())).await;
             let observed = self.blocking(|this| {
                 this.observe_members();
                 Ok(())

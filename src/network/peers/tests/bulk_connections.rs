@@ -207,7 +207,7 @@ async fn requests_use_the_link_when_tcp_is_unavailable() {
     // The listener accepts connections and never responds.
     let mute = TcpListener::bind(b.peers.local_addr()).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     for (from, to) in [(&a, &b), (&b, &a)] {
         for n in 0..100_u32 {
             let opened = from

@@ -77,9 +77,7 @@ async fn connections(to: &PeerTestNode, prefix: &'static [u8]) {
         let from = endpoints[n % endpoints.len()].clone();
         tasks.push(tokio::spawn(async move {
             let alpn = if n % 2 == 0 { ALPN_PEER } else { ALPN_JOIN };
-            if let Ok(conn) = from
-                .dial(node, &[addr], alpn, crate::base::timeouts::DIAL)
-                .await
+            if let Ok(conn) = from.dial(node, &[addr], alpn, timeouts::DIAL).await
                 && let Ok((mut send, mut recv)) = conn.open_bi().await
             {
                 let noise: Vec<u8> = (0..30).flat_map(|_| random::<32>().unwrap()).collect();

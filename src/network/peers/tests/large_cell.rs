@@ -1,13 +1,13 @@
-//! The tree of announcements and partial digests, in a cell that counts as large from five members.
+//! Partial digests and links on demand, in a cell that counts as large from five members.
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_large_cell_gossips_without_chitchat_and_announces_along_the_tree() {
+/// Starts a cell whose nodes give up a link after 200 ms without use.
+async fn start_cell(count: u32) -> Vec<PeerTestNode> {
     let start = async |name: &str, ticket: Option<&InviteTicket>| {
         let dir = TempDir::new().unwrap();
         let mut config = config(&dir, name);
-        config.small_cell_members_max = 4;
+        (config.small_cell_members_max, config.link_idle_max) = (4, Duration::from_millis(200));
         let cell = match ticket {
             Some(ticket) => CellMembership::join_with_ticket(&config, &ticket.to_string()).await,
             None => CellMembership::found(&config.key, dir.path(), name),
@@ -15,21 +15,93 @@ async fn a_large_cell_gossips_without_chitchat_and_announces_along_the_tree() {
         PeerTestNode::start(dir, config, cell.unwrap()).await
     };
     let mut nodes = vec![start("founder", None).await];
-    let ticket = nodes[0].ticket(9).await;
-    for number in 0..9 {
+    let ticket = nodes[0].ticket(count).await;
+    for number in 1..count {
         nodes.push(start(&number.to_string(), Some(&ticket)).await);
     }
-    until("a full mesh", || {
-        nodes.iter().all(|n| n.peers.connected().len() == 9)
+    nodes
+}
+
+async fn wait_for_rings(nodes: &[PeerTestNode]) {
+    let is_settled = |node: &PeerTestNode| {
+        let others: Vec<_> = nodes
+            .iter()
+            .map(PeerTestNode::id)
+            .filter(|it| *it != node.id())
+            .collect();
+        let linked: BTreeSet<_> = node.peers.core.links().iter().map(|it| it.node).collect();
+        node.peers.connected().len() == others.len()
+            && linked == mesh::choose_neighbours(node.id(), &others)
+    };
+    until("all are connected, and linked only on the rings", || {
+        nodes.iter().all(is_settled)
     })
     .await;
+}
+
+async fn finish_request((mut send, mut recv): (SendStream, RecvStream)) {
+    send.write_all(b"abc").await.unwrap();
+    send.finish();
+    let mut answer = Vec::new();
+    recv.read_to_end(&mut answer).await.unwrap();
+    assert_eq!(answer, b"cba");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_makes_a_link_that_ends_unnoticed_and_the_dead_are_noticed() {
+    let mut nodes = start_cell(16).await;
+    wait_for_rings(&nodes).await;
+    let (asker, far) = (&nodes[5], nodes[5].peers.list_on_demand());
+    let far: Vec<_> = nodes.iter().filter(|it| far.contains(&it.id())).collect();
+    assert!(far.len() >= 7);
+    let members = asker.peers.members();
+    assert_eq!(
+        members
+            .iter()
+            .filter(|it| it.connected && it.state == MemberState::Alive)
+            .count(),
+        15
+    );
+    lock(&asker.events).clear();
+
+    // The pauses make requests of both sides meet the end of the link.
+    let silent = asker.peers.open_stream(far[0].id()).await.unwrap();
+    let exchanges = far[1..].iter().zip(0..).map(async |(other, number)| {
+        for round in 0..8 {
+            let ask = async |from: &PeerTestNode, to: &PeerTestNode| {
+                finish_request(from.peers.open_stream(to.id()).await.unwrap()).await;
+            };
+            match round % 3 {
+                0 => _ = tokio::join!(ask(asker, other), ask(other, asker)),
+                1 => ask(asker, other).await,
+                _ => ask(other, asker).await,
+            }
+            tokio::time::sleep(Duration::from_millis(200 + 50 * round + 17 * number)).await;
+        }
+    });
+    futures::future::join_all(exchanges).await;
+    finish_request(silent).await;
+    wait_for_rings(&nodes).await;
+    assert!(
+        !lock(&asker.events)
+            .iter()
+            .any(|it| matches!(it, PeerEvent::Down { .. } | PeerEvent::Lost { .. }))
+    );
+
+    for node in nodes.split_off(12) {
+        node.peers.shutdown().await;
+    }
+    wait_for_rings(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_cell_gossips_without_chitchat_and_announces_once() {
+    let mut nodes = start_cell(10).await;
+    wait_for_rings(&nodes).await;
     // A node that restarts in a large cell has never heard of another node through chitchat.
     let restarted = nodes.remove(3).restart().await;
-    until("the links are back", || {
-        restarted.peers.connected().len() == 9
-    })
-    .await;
     nodes.push(restarted);
+    wait_for_rings(&nodes).await;
 
     for round in 0..3_u8 {
         for node in &nodes {

@@ -19,6 +19,7 @@ impl TransferCoordinator<'_> {
             return;
         };
         let up: BTreeSet<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
+        self.scheduler.set_unlinked(peers.list_on_demand());
         let before = std::mem::replace(&mut self.connected, up.clone());
         for peer in before.difference(&up) {
             self.dispatch(SchedulerInput::Down(*peer));

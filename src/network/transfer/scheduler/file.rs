@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::chunk_set::{ChunkAvailability, ChunkSet};
+use super::search::HolderSearch;
 use crate::base::id::NodeId;
 
 /// Initial interval between availability queries. Doubles up to the maximum while the answer is
@@ -62,6 +63,7 @@ pub(super) struct ScheduledFile {
     pub(super) missing: ChunkSet,
     pub(super) requested: ChunkSet,
     pub(super) holders: BTreeMap<NodeId, PeerAvailability>,
+    pub(super) search: HolderSearch,
     /// Number of partial holders per chunk. Empty until a partial holder appears.
     holder_counts: Vec<u16>,
     pub(super) total: u64,
@@ -88,6 +90,10 @@ impl ScheduledFile {
             total: left,
             left,
             meter: (now, 0),
+            search: HolderSearch {
+                checked_at: now,
+                ..HolderSearch::default()
+            },
             ..Self::default()
         }
     }
@@ -207,6 +213,7 @@ impl ScheduledFile {
         }
         self.requested.remove(chunk);
         self.faults = 0;
+        (self.search.millidoublings, self.search.asked) = (0, 0);
         (self.stuck_since, self.stuck_reported) = (None, false);
         self.left = self.left.saturating_sub(self.len_of(chunk).into());
         true

@@ -62,6 +62,7 @@ impl ChunkScheduler {
         // Backoffs may have expired, so reconsider every peer.
         self.clear_exhausted();
         self.expedite_queries(now);
+        self.widen_searches(now);
         self.query_availability(now, out);
         self.report_stalls(now, out);
         self.steal(now, out);
@@ -119,7 +120,8 @@ impl ChunkScheduler {
         for (&peer, _) in self.peers.iter().filter(|(_, p)| p.is_available(now)) {
             let mut files = Vec::new();
             for (file, f) in &mut self.files {
-                if f.missing.is_empty() || files.len() == QUERY_FILES_MAX {
+                let is_left_out = self.unlinked.contains(&peer) && !f.holders.contains_key(&peer);
+                if is_left_out || f.missing.is_empty() || files.len() == QUERY_FILES_MAX {
                     continue;
                 }
                 let h = f.holders.entry(peer).or_default();
@@ -429,7 +431,7 @@ impl ChunkScheduler {
         }
         let mut holders = up.filter(|(n, _)| f.can_supply(**n)).peekable();
         if holders.peek().is_none() {
-            return Some(StallReason::NoHolder);
+            return (!self.is_searching(f)).then_some(StallReason::NoHolder);
         }
         let is_served = holders.any(|(_, p)| p.is_available(now));
         (!is_served).then_some(StallReason::HoldersSuspended)

@@ -1,0 +1,30 @@
+//! Opens TCP connections through an HTTP proxy, with `CONNECT`.
+
+use std::error::Error as _;
+use std::io;
+
+use data_encoding::BASE64;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use tokio::net::TcpStream;
+use tower_service::Service as _;
+
+use crate::base::config::TcpProxy;
+
+/// Connects to `HOST:PORT`. The proxy resolves the name.
+pub(super) async fn connect(proxy: &TcpProxy, target: &str) -> io::Result<TcpStream> {
+    let parse = |host: &str| format!("http://{host}").parse().map_err(io::Error::other);
+    let mut tunnel = Tunnel::new(parse(&proxy.host)?, HttpConnector::new());
+    if let Some(credentials) = &proxy.credentials {
+        let header = format!("Basic {}", BASE64.encode(credentials.0.as_bytes()));
+        tunnel = tunnel.with_auth(header.parse().map_err(io::Error::other)?);
+    }
+    let stream = tunnel.call(parse(target)?).await.map_err(|error| {
+        let causes = std::iter::successors(error.source(), |it| (*it).source());
+        let cause = causes
+            .last()
+            .map_or_else(|| error.to_string(), ToString::to_string);
+        io::Error::other(format!("the proxy {}: {cause}", proxy.host))
+    })?;
+    Ok(stream.into_inner())
+}

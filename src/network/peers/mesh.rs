@@ -1,0 +1,167 @@
+//! The shape of a cell: which links a node keeps, and whom the gossiped links lead to. Pure.
+//!
+//! A large cell orders its members on several rings, each by another hash, and links the neighbours on each ring.
+//! A new member thus moves only one link for each ring, and a few links lead from any member to any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use data_encoding::BASE64URL_NOPAD;
+
+use super::gossip::STATE_VALUE_BYTES_MAX;
+use super::route::{HOP_BYTES, HopId, parse_hops};
+use crate::base::id::NodeId;
+use crate::gossip::hash::hash_numbers;
+
+/// A cell with more members keeps only the links on the rings.
+pub(super) const SMALL_CELL_MEMBERS_MAX: usize = 32;
+/// If 30 % of the members fail at once, one in 15,000 loses the links on all rings.
+const RINGS: u64 = 4;
+/// The most members that one gossiped value can list.
+const LISTED_MAX: usize = (STATE_VALUE_BYTES_MAX - 2) * 3 / 4 / HOP_BYTES;
+
+/// The direct links of a member, as it gossips them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LinkList {
+    pub(super) forwards: bool,
+    /// Whether `hops` are the members without a link. That list is empty in a full mesh.
+    is_inverted: bool,
+    hops: BTreeSet<HopId>,
+}
+
+impl LinkList {
+    /// Takes the shorter of the two lists. If both are too long, some links stay unknown.
+    pub(super) fn new(forwards: bool, linked: Vec<HopId>, unlinked: Vec<HopId>) -> Self {
+        let is_inverted = unlinked.len() < linked.len().min(LISTED_MAX);
+        let hops = if is_inverted { unlinked } else { linked };
+        Self {
+            forwards,
+            is_inverted,
+            hops: hops.into_iter().take(LISTED_MAX).collect(),
+        }
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let role = if self.forwards { 'f' } else { 'n' };
+        let sign = if self.is_inverted { '-' } else { '+' };
+        let bytes: Vec<u8> = self.hops.iter().flat_map(|it| it.0).collect();
+        format!("{role}{sign}{}", BASE64URL_NOPAD.encode(&bytes))
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let (&[role, sign], hops) = text.as_bytes().split_first_chunk()?;
+        Some(Self {
+            forwards: role == b'f',
+            is_inverted: sign == b'-',
+            hops: parse_hops(&BASE64URL_NOPAD.decode(hops).ok()?).collect(),
+        })
+    }
+
+    pub(super) fn has(&self, member: HopId) -> bool {
+        self.hops.contains(&member) != self.is_inverted
+    }
+
+    /// Removes the linked members from `members`, and returns them.
+    pub(super) fn take_linked(&self, members: &mut BTreeSet<HopId>) -> Vec<HopId> {
+        let mut linked: Vec<HopId> = match self.is_inverted {
+            true => members.difference(&self.hops).copied().collect(),
+            false => self.hops.iter().copied().collect(),
+        };
+        linked.retain(|it| members.remove(it));
+        linked
+    }
+}
+
+/// Returns the neighbours of `me` on all rings, among `candidates`.
+pub(super) fn choose_neighbours(me: NodeId, candidates: &[NodeId]) -> BTreeSet<NodeId> {
+    let on_ring = |ring| {
+        let place = |node: NodeId| hash_numbers(&[ring, u64::from_le_bytes(HopId::of(node).0)]);
+        let ahead = (candidates.iter()).map(|it| (place(*it).wrapping_sub(place(me)), *it));
+        [ahead.clone().min(), ahead.max()]
+    };
+    let nearest = (0..RINGS).flat_map(on_ring).flatten();
+    nearest.map(|it| it.1).collect()
+}
+
+/// Removes `start` from `unreached`, with every member that gossiped links lead to from there.
+///
+/// The list of a dead member is outdated, but no living member leads to it for long.
+pub(super) fn follow_links(
+    start: HopId,
+    lists: &BTreeMap<HopId, LinkList>,
+    unreached: &mut BTreeSet<HopId>,
+) {
+    let mut open = Vec::from_iter(unreached.take(&start));
+    while let Some(member) = open.pop() {
+        if let Some(list) = lists.get(&member) {
+            open.extend(list.take_linked(unreached));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn make_members(rng: &mut fastrand::Rng, count: usize) -> Vec<NodeId> {
+        let make = |_| NodeId(std::array::from_fn(|_| rng.u8(..)));
+        (0..count).map(make).collect()
+    }
+
+    fn link_all(members: &[NodeId]) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
+        let choose = |me: &NodeId| {
+            let others: Vec<_> = members.iter().copied().filter(|it| it != me).collect();
+            (*me, choose_neighbours(*me, &others))
+        };
+        members.iter().map(choose).collect()
+    }
+
+    #[test]
+    fn both_ends_choose_each_link_and_a_new_member_moves_few() {
+        for seed in 0..20 {
+            let members = make_members(&mut fastrand::Rng::with_seed(seed), 200);
+            let (links, before) = (link_all(&members), link_all(&members[1..]));
+            for (member, chosen) in &links {
+                assert!((4..=8).contains(&chosen.len()), "seed {seed}");
+                assert!(chosen.iter().all(|it| links[it].contains(member)));
+            }
+            let moved = before.iter().filter(|(it, chosen)| links[it] != **chosen);
+            assert!(moved.count() <= 8, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn outdated_lists_of_dead_members_make_nobody_reachable() {
+        for seed in 0..20 {
+            let members = make_members(&mut fastrand::Rng::with_seed(seed), 200);
+            let (dead, living) = members.split_at(60);
+            let mut links = link_all(&members);
+            links.extend(link_all(living));
+            let hops = |nodes: &[NodeId]| nodes.iter().copied().map(HopId::of).collect::<Vec<_>>();
+            let gossip = |(member, chosen): (&NodeId, &BTreeSet<NodeId>)| {
+                let (linked, unlinked): (Vec<_>, Vec<_>) =
+                    members.iter().partition(|it| chosen.contains(it));
+                let text = LinkList::new(true, hops(&linked), hops(&unlinked)).encode();
+                (HopId::of(*member), LinkList::decode(&text).unwrap())
+            };
+            let lists = links.iter().map(gossip).collect();
+            let mut unreached = BTreeSet::from_iter(hops(&members));
+            follow_links(HopId::of(living[0]), &lists, &mut unreached);
+            assert_eq!(unreached, BTreeSet::from_iter(hops(dead)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_list_fits_a_value_and_claims_no_false_link() {
+        let members = make_members(&mut fastrand::Rng::with_seed(1), 1000);
+        let members: Vec<_> = members.into_iter().map(HopId::of).collect();
+        for count in [0, 8, 383, 500, 700, 1000] {
+            let (linked, unlinked) = members.split_at(count);
+            let text = LinkList::new(false, linked.into(), unlinked.into()).encode();
+            let list = LinkList::decode(&text).unwrap();
+            assert!(text.len() <= STATE_VALUE_BYTES_MAX && !list.forwards);
+            assert!(!unlinked.iter().any(|it| list.has(*it)));
+            assert_eq!(linked.iter().all(|it| list.has(*it)), count != 500);
+        }
+        assert!(["", "f", "f+!", "é+é"].map(LinkList::decode) == [None, None, None, None]);
+    }
+}

@@ -1,0 +1,61 @@
+//! A member forwards only what comes from members.
+
+use super::*;
+use crate::network::peers::route::HopId;
+use crate::network::peers::transport::ALPN_PEER;
+
+fn make_datagram(route: &[NodeId]) -> bytes::Bytes {
+    let header = [0, 0, u8::try_from(route.len()).unwrap()];
+    let hops = route.iter().flat_map(|it| HopId::of(*it).0);
+    header.into_iter().chain(hops).chain(*b"packet").collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn packets_of_strangers_and_of_forgotten_members_are_not_forwarded() {
+    let middle = PeerTestNode::found("middle").await;
+    let ticket = middle.ticket(3).await;
+    let (a, b) = (
+        PeerTestNode::join("a", &ticket).await,
+        PeerTestNode::join("b", &ticket).await,
+    );
+    let former = PeerTestNode::join("former", &ticket).await;
+    until("the links", || middle.peers.connected().len() == 3).await;
+    former.peers.shutdown().await;
+    middle.peers.forget(former.id(), Vec::new()).await.unwrap();
+    until("the links of a", || {
+        a.peers.core.link(middle.id()).is_some()
+    })
+    .await;
+    let link = a.peers.core.link(middle.id()).unwrap();
+
+    let (any, at) = (
+        "127.0.0.1:0".parse().unwrap(),
+        [middle.peers.core.transport.local_addr()],
+    );
+    let (outsiders, mut kept) = (
+        [NodeKey::generate().unwrap(), former.config.key.clone()],
+        Vec::new(),
+    );
+    for key in &outsiders {
+        let transport = QuicTransport::bind(key, any).await.unwrap();
+        let conn = transport
+            .dial(middle.id(), &at, ALPN_PEER, DEADLINE)
+            .await
+            .unwrap();
+        conn.send_datagram(make_datagram(&[key.node(), middle.id(), b.id()]));
+        conn.send_datagram(make_datagram(&[b.id(), middle.id(), a.id()]));
+        link.conn
+            .send_datagram(make_datagram(&[key.node(), a.id(), middle.id(), b.id()]));
+        kept.push((transport, conn));
+    }
+    for (_, conn) in &kept {
+        conn.ended().await;
+    }
+    // A packet that arrives leaves its route behind, for the answer.
+    let has_heard =
+        |node: &PeerTestNode, from| !forwarding::list_forwarders(&node.peers.core, from).is_empty();
+    link.conn
+        .send_datagram(make_datagram(&[a.id(), middle.id(), b.id()]));
+    until("the packet of a member", || has_heard(&b, a.id())).await;
+    assert!(!has_heard(&a, b.id()) && !outsiders.iter().any(|it| has_heard(&b, it.node())));
+}

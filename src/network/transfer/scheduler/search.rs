@@ -1,0 +1,132 @@
+//! Widens the search for a file to peers that have no link yet.
+//!
+//! In a large cell, a query to every peer would link every node to every other. Content usually spreads along the
+//! existing links, so a file asks other peers only while it starves: ever more of them, and fast if a reader waits.
+
+use std::collections::BTreeSet;
+
+use super::{ChunkScheduler, DownloadId, NodeId, ScheduledFile};
+
+/// The number of asked peers doubles in this time while a reader lacks a holder.
+const READER_DOUBLING_MS: u64 = 100;
+/// The same for a background download.
+const DOUBLING_MS: u64 = 3_000;
+
+impl ChunkScheduler {
+    /// Sets the connected peers for which a query must first make a link.
+    pub(crate) fn set_unlinked(&mut self, peers: BTreeSet<NodeId>) {
+        self.unlinked = peers;
+    }
+
+    /// Lets each starving file query further peers.
+    pub(super) fn widen_searches(&mut self, now: u64) {
+        if self.unlinked.is_empty() {
+            return;
+        }
+        for id in self.files.keys().copied().collect::<Vec<_>>() {
+            let doubling_ms = self.judge_starvation(id, now);
+            let first = self.next_random() as usize % self.unlinked.len();
+            let Some(file) = self.files.get_mut(&id) else {
+                continue;
+            };
+            let elapsed = now - std::mem::replace(&mut file.search.checked_at, now).min(now);
+            let Some(doubling_ms) = doubling_ms else {
+                continue;
+            };
+            file.search.millidoublings += elapsed * 1000 / doubling_ms;
+            let due = (1 << (file.search.millidoublings / 1000).min(20)) - 1;
+            let peers = self.unlinked.iter().cycle().skip(first);
+            for peer in peers.take(self.unlinked.len()) {
+                if file.search.asked < due && !file.holders.contains_key(peer) {
+                    file.holders.entry(*peer).or_default();
+                    file.search.asked += 1;
+                }
+            }
+        }
+    }
+
+    /// Returns the time in which the search for a file doubles, or `None` if the file does not starve.
+    fn judge_starvation(&self, id: DownloadId, now: u64) -> Option<u64> {
+        let file = self.files.get(&id)?;
+        let readers = self
+            .readers
+            .values()
+            .filter(|it| it.file == id && !it.is_ready);
+        let mut awaited = readers.filter_map(|it| file.missing.next(it.chunks.start));
+        if awaited.any(|chunk| !file.holders.values().any(|it| it.held.has(chunk))) {
+            return Some(READER_DOUBLING_MS);
+        }
+        let mut ready = self.peers.iter().filter(|it| it.1.is_available(now));
+        (file.keep && !ready.any(|it| file.can_supply(*it.0))).then_some(DOUBLING_MS)
+    }
+
+    /// Returns whether a file has yet to query some peers.
+    pub(super) fn is_searching(&self, file: &ScheduledFile) -> bool {
+        self.unlinked
+            .iter()
+            .any(|it| !file.holders.contains_key(it))
+    }
+}
+
+/// How far the search for a file has gone since its last chunk arrived.
+#[derive(Debug, Default)]
+pub(super) struct HolderSearch {
+    pub(super) checked_at: u64,
+    pub(super) millidoublings: u64,
+    pub(super) asked: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{ChunkAvailability, ChunkSet, SchedulerInput, SchedulerOutput};
+    use super::*;
+
+    /// Returns the number of peers, of 200, that a download queries in some time. Only peer 0 has a link.
+    fn count_queried(neighbour_has_it: bool, has_reader: bool, time_ms: u64) -> usize {
+        let mut scheduler = ChunkScheduler::new(7);
+        let peers: Vec<_> = (0..200).map(|it| NodeId([it; 32])).collect();
+        scheduler.set_unlinked(peers[1..].iter().copied().collect());
+        let mut inputs: Vec<_> = peers.iter().copied().map(SchedulerInput::Up).collect();
+        let (file, lens, missing) = (1, [1000; 9].into(), ChunkSet::all(9));
+        inputs.push(SchedulerInput::Open {
+            file,
+            lens,
+            missing,
+            keep: true,
+        });
+        inputs.extend(has_reader.then_some(SchedulerInput::Need {
+            reader: 1,
+            file,
+            chunks: 0..1,
+            ahead: 1..1,
+            deadline: 30_000,
+        }));
+        let mut queried = BTreeSet::new();
+        for now in (0..time_ms).step_by(50) {
+            inputs.push(SchedulerInput::Tick);
+            for input in std::mem::take(&mut inputs) {
+                for output in scheduler.handle(input, now) {
+                    if let SchedulerOutput::QueryAvailability { peer, .. } = output {
+                        queried.insert(peer);
+                        let held = match neighbour_has_it {
+                            true => ChunkAvailability::Whole,
+                            false => ChunkAvailability::Nothing,
+                        };
+                        inputs.push(SchedulerInput::Availability { peer, file, held });
+                    }
+                }
+            }
+            assert!(queried.len() == 200 || scheduler.progress(file, now).unwrap().stuck.is_none());
+        }
+        queried.len()
+    }
+
+    #[test]
+    fn only_a_starving_file_asks_peers_without_a_link() {
+        assert_eq!(count_queried(true, true, 7_000), 1);
+        assert_eq!(count_queried(false, false, 2_900), 1);
+        assert_eq!(count_queried(false, false, 10_000), 8);
+        assert_eq!(count_queried(false, false, 30_000), 200);
+        assert_eq!(count_queried(false, true, 1_000), 200);
+    }
+}

@@ -1,0 +1,69 @@
+//! `--discover`: chooses the members on the local network through which a new node joins.
+
+use std::time::{Duration, Instant};
+
+use crate::base::config::NodeOptions;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::readiness::ReadinessReporter;
+use crate::network::peers::{NearbyCell, find_nearby_cells};
+use crate::services::members::join_target::JoinTarget;
+
+/// Covers the queries after 0, 1 and 3 s. A node skips one if it has just answered somebody else.
+const SEARCH_TIME: Duration = Duration::from_millis(3500);
+/// The members of one cell that a line names.
+const SHOWN_MAX: usize = 3;
+
+/// Searches until a cell answers, lists the cells, and returns the members to ask.
+pub(super) async fn find_targets(
+    options: &NodeOptions,
+    readiness: &ReadinessReporter,
+) -> CommandResult<Vec<JoinTarget>> {
+    let started = Instant::now();
+    let cells = loop {
+        let is_first = started.elapsed() < SEARCH_TIME;
+        let cells = find_nearby_cells(options.listen.ip(), SEARCH_TIME).await;
+        let cells = cells.map_err(|why| {
+            CommandError::failed(format!("cannot search the local network: {why}"))
+        })?;
+        if !cells.is_empty() {
+            break cells;
+        }
+        if started.elapsed() >= options.join_timeout {
+            return Err(CommandError::failed("no cell on the local network accepts discovery").hint(
+                "start a member with --discoverable, or name one with --join HOST. Routers and the bridges of \
+                 containers pass no multicast",
+            ));
+        }
+        if is_first {
+            let limit_s = options.join_timeout.as_secs();
+            readiness.note(format!(
+                "no cell nearby yet; waiting up to {limit_s} s for a member with --discoverable"
+            ));
+        }
+    };
+    for cell in &cells {
+        readiness.note(describe(cell));
+    }
+    // A token fits only one cell, and tells the others nothing. A pairing code is made with a single member.
+    let members = match &cells[..] {
+        _ if options.token.is_some() => cells.iter().flat_map(|it| &it.members).collect(),
+        [cell] => Vec::from_iter(cell.members.first()),
+        _ => {
+            let what = format!("{} cells nearby accept discovery", cells.len());
+            return Err(CommandError::usage(what)
+                .hint("choose one with --join ADDRESS instead of --discover, or add --token"));
+        }
+    };
+    Ok(members
+        .into_iter()
+        .map(|it| JoinTarget::Host(it.1.to_string()))
+        .collect())
+}
+
+fn describe(cell: &NearbyCell) -> String {
+    let members = cell.members.iter().take(SHOWN_MAX);
+    let members: Vec<_> = members
+        .map(|(name, addr)| format!("{name} at {addr}"))
+        .collect();
+    format!("found cell {}: {}", cell.id, members.join(", "))
+}
