@@ -128,7 +128,7 @@ async fn map_port(core: &PeerContext) -> anyhow::Result<(SocketAddr, RouterLease
     let outer = core.mapped_addr().unwrap_or(inner).port();
     let mapped = timeout(UPNP_TIME, map_by_upnp(inner, [outer, spare])).await;
     let mapped = mapped.unwrap_or_else(|late| Err(late.into()));
-    mapped.with_context(|| format!("{router} by NAT-PMP: {refusal}; by UPnP"))
+    mapped.with_context(|| format!("{router} by NAT-PMP: {refusal}, by UPnP"))
 }
 
 async fn map_by_nat_pmp(
