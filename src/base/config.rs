@@ -3,7 +3,9 @@
 //! The TOML keys are the long flag names. An unknown key is an error suggesting the nearest known
 //! key. The module starts nothing.
 
+mod error;
 mod file;
+mod layer;
 pub mod paths;
 mod proxy;
 mod reach;
@@ -21,10 +23,11 @@ use crate::base::cell_secret::CellSecret;
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
-use crate::base::secret_text::SecretText;
 use crate::base::{duration, size};
 
+pub use error::ConfigError;
 pub use file::KEYS;
+pub use layer::{ConfigLayer, OneOrMany};
 pub use proxy::{ProxyOptions, PublicUrl};
 pub use reach::{ReachOptions, TcpProxy};
 pub use share::{ShareOptions, parse_weight, parse_zone};
@@ -94,115 +97,6 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// The settings from a single source: flags, environment or file. Unset values are `None`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct ConfigLayer {
-    /// Nodes or tickets to join through.
-    pub join: Option<OneOrMany>,
-    /// How long a new node waits for a member to answer.
-    pub join_timeout: Option<String>,
-    /// A token for `join`.
-    pub token: Option<String>,
-    /// The cell's shared secret.
-    pub secret: Option<SecretText>,
-    /// A file with that secret.
-    pub secret_file: Option<PathBuf>,
-    /// The directory in which the volumes are kept as plain files.
-    pub checkout: Option<PathBuf>,
-    /// The address of the SSH server.
-    pub ssh_listen: Option<String>,
-    /// The socket for the forced command of another SSH server.
-    pub ssh_socket: Option<PathBuf>,
-    /// Public keys that need no token.
-    pub ssh_key: Option<OneOrMany>,
-    /// A file with such keys.
-    pub ssh_key_file: Option<PathBuf>,
-    /// The volume to mount.
-    pub volume: Option<String>,
-    /// The state directory.
-    pub state: Option<PathBuf>,
-    /// `ADDR:PORT`, `ADDR` or `:PORT`.
-    pub listen: Option<String>,
-    /// Certificate of the HTTP port.
-    pub tls_cert: Option<PathBuf>,
-    /// Private key of the HTTP port.
-    pub tls_key: Option<PathBuf>,
-    /// Whether other machines may use HTTP without TLS.
-    pub plain_http: Option<bool>,
-    /// The URL under which clients reach the HTTP port.
-    pub public_url: Option<String>,
-    /// The addresses of reverse proxies on other machines.
-    pub trusted_proxy: Option<OneOrMany>,
-    /// The shell command that may refuse a push or an HTTP write.
-    pub before_accept: Option<String>,
-    /// The node's name.
-    pub name: Option<String>,
-    /// Whether writes through the mount are refused.
-    pub read_only: Option<bool>,
-    /// Options of the mount, as `mount -o` spells them.
-    pub options: Option<OneOrMany>,
-    /// The retention policy for large files.
-    pub keep: Option<KeepPolicy>,
-    /// The size limit of the large-file cache.
-    pub cache_size: Option<String>,
-    /// Number of peers required to retain a file before a local drop.
-    pub copies: Option<u32>,
-    /// The node's failure domain.
-    pub zone: Option<String>,
-    /// The size that the node's share is proportional to.
-    pub weight: Option<String>,
-    /// The free space below which the node takes no new copies.
-    pub disk_reserve: Option<String>,
-    /// The most bytes per second for moving and healing copies.
-    pub rebalance_rate: Option<String>,
-    /// The most bytes per second to other nodes.
-    pub upload_rate: Option<String>,
-    /// The most bytes per second from other nodes.
-    pub download_rate: Option<String>,
-    /// Whether the two rates also apply to nodes on the local network.
-    pub limit_local: Option<bool>,
-    /// The addresses that other nodes dial.
-    pub advertise: Option<OneOrMany>,
-    /// Whether the node forwards packets between other members.
-    pub forward: Option<bool>,
-    /// The limit of that traffic.
-    pub forward_rate: Option<String>,
-    /// Whether the node uses multicast DNS.
-    pub mdns: Option<bool>,
-    /// Whether new nodes nearby can find the cell.
-    pub discoverable: Option<bool>,
-    /// Whether a new node joins a cell nearby.
-    pub discover: Option<bool>,
-    /// Whether the node asks the router for its port.
-    pub port_mapping: Option<bool>,
-    /// The URL of an HTTP proxy.
-    pub tcp_proxy: Option<SecretText>,
-    /// Filter of log lines.
-    pub log: Option<String>,
-    /// Form of log lines.
-    pub log_format: Option<LogFormat>,
-}
-
-/// A TOML string or array of strings.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
-pub enum OneOrMany {
-    /// `key = "a"`.
-    One(String),
-    /// `key = ["a", "b"]`.
-    Many(Vec<String>),
-}
-
-impl From<OneOrMany> for Vec<String> {
-    fn from(v: OneOrMany) -> Self {
-        match v {
-            OneOrMany::One(s) => vec![s],
-            OneOrMany::Many(v) => v,
-        }
-    }
-}
-
 /// The validated options of a node. Paths are absolute, and TLS files come in pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOptions {
@@ -258,93 +152,6 @@ pub struct NodeOptions {
     pub log_format: LogFormat,
     /// The working directory at startup.
     pub started_in: PathBuf,
-}
-
-/// An invalid configuration.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("configuration {} cannot be read: {source}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The underlying error.
-        source: std::io::Error,
-    },
-    /// The file is not TOML, or a value is of the wrong type.
-    #[error("configuration {}: {why}", path.display())]
-    Syntax {
-        /// The file.
-        path: PathBuf,
-        /// The parser's message.
-        why: String,
-    },
-    /// The file has an unknown key.
-    #[error("configuration {}: unknown key `{key}`", path.display())]
-    UnknownKey {
-        /// The file.
-        path: PathBuf,
-        /// The key.
-        key: String,
-        /// The most similar known key.
-        nearest: Option<&'static str>,
-    },
-    /// The file holds a secret and is readable by other users.
-    #[error("configuration {} holds a secret, a token or a ticket and can be read by other users", path.display())]
-    OpenSecret {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A value is invalid.
-    #[error("{key} {value:?}: {why}")]
-    Value {
-        /// The key, as a flag.
-        key: &'static str,
-        /// The given value.
-        value: String,
-        /// The reason.
-        why: String,
-    },
-    /// A value is invalid, and must not be repeated.
-    #[error("{key}: {why}")]
-    HiddenValue {
-        /// The key, as a flag.
-        key: &'static str,
-        /// The reason.
-        why: String,
-    },
-    /// A TLS certificate lacks the key, or the reverse.
-    #[error("--{0} is given without --{1}")]
-    HalfTls(&'static str, &'static str),
-}
-
-impl ConfigError {
-    /// Returns a hint for fixing the error.
-    #[must_use]
-    pub fn hint(&self) -> Option<String> {
-        match self {
-            Self::UnknownKey { nearest, .. } => Some(match nearest {
-                Some(key) => format!("did you mean `{key}`?"),
-                None => format!("the keys are: {}", KEYS.join(", ")),
-            }),
-            Self::OpenSecret { path } => Some(format!("chmod 600 {}", path.display())),
-            Self::HalfTls(..) => Some("give both: --tls-cert FILE --tls-key FILE (PEM)".to_owned()),
-            Self::Value { key, .. } | Self::HiddenValue { key, .. } => match *key {
-                "--secret" | "--secret-file" => Some(
-                    "for a new cell, make one with: head -c 24 /dev/urandom | base64".to_owned(),
-                ),
-                "--ssh-listen" => Some("for example: --ssh-listen 0.0.0.0:2222".to_owned()),
-                "--listen" => Some(format!("for example: --listen 0.0.0.0:{PORT}")),
-                "--public-url" => Some("for example: --public-url https://example.org".to_owned()),
-                "--trusted-proxy" => Some("for example: --trusted-proxy 10.0.0.0/24".to_owned()),
-                "--cache-size" => Some("for example: --cache-size 20G".to_owned()),
-                "-o" => Some("for example: -o ro,noexec,noatime (cellfs mount --help)".to_owned()),
-                _ => None,
-            },
-            _ => None,
-        }
-    }
 }
 
 impl ConfigLayer {
