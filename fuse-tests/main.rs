@@ -29,6 +29,7 @@ mod history;
 mod holes;
 mod keep;
 mod large;
+mod large_cell;
 mod layout;
 mod links;
 mod listing;

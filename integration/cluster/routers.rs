@@ -183,6 +183,44 @@ fn laptops_punch_holes_fall_back_and_outlast_the_server() {
     pass_large_file(&b, &a, "alone");
 }
 
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Plain; 2]));
+    let [_server, a, b] = start_homes(&net, &lab, &[]);
+    wait_for_path(&a, "n3", |path| path == "direct");
+    sh(&format!(
+        "ip netns exec {} nft 'insert rule ip home pass ip daddr 11.18.3.2 meta length > 1000 drop'",
+        net.name(4)
+    ));
+    pass_large_file(&a, &b, "large");
+    assert!(a.log().contains("loses all large packets"), "{}", a.log());
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
+    let [server, a, b] = start_homes(&net, &lab, &[]);
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
+    let forget = |node: &RunningNode, name| {
+        String::from_utf8_lossy(&node.try_cli(&["forget", name]).stderr).into_owned()
+    };
+    let warning = forget(&a, "n1");
+    assert!(
+        warning.contains("only path to n3 leads through n1"),
+        "{warning}"
+    );
+    drop(server.kill());
+    wait_for_path(&a, "n3", str::is_empty);
+    drop(b);
+    let (_, findings) = ask_doctor(&net, 2, &a);
+    assert!(findings.contains("TCP port 3838 there"), "{findings}");
+    assert!(!forget(&a, "n3").contains("only path"));
+}
+
 fn check_forwarding_behind(kinds: [RouterKind; 2]) {
     let (lab, net) = (TestCluster::new(), build_homes(kinds));
     let [_server, a, b] = start_homes(&net, &lab, &[]);
@@ -367,12 +405,28 @@ fn a_laptop_joins_and_works_through_an_http_proxy() {
         log.contains("the proxy 192.168.1.1:3128") && !log.contains("ann:"),
         "{log}"
     );
+    let by_ticket = node_in(&net, &lab, 2).join(&server.invite(1));
+    let refused = by_ticket.args(wrong).spawn();
+    let log = refused.log_path();
+    assert_eq!(refused.wait_for_exit(), Some(1));
+    assert!(fs::read_to_string(log).is_ok_and(|it| it.contains("check its address and password")));
     let laptop = laptop
         .args(["--tcp-proxy", "http://ann:secret@192.168.1.1:3128"])
         .start();
     wait_for_path(&laptop, "n1", |path| path == "tcp");
     pass_large_file(&server, &laptop, "there");
     pass_large_file(&laptop, &server, "back");
+
+    drop(laptop.stop());
+    let laptop = node_in(&net, &lab, 2).args([wrong[0], wrong[1]]).start();
+    let names_proxy = || {
+        laptop
+            .cli(&["status"])
+            .contains("not reached through the proxy")
+    };
+    wait_until(SOON, names_proxy, || laptop.log());
+    let (_, findings) = ask_doctor(&net, 2, &laptop);
+    assert!(findings.contains("the proxy 192.168.1.1"), "{findings}");
 }
 
 /// Starts a chain in which each node hears only its two neighbours. The inner nodes keep no large file.

@@ -202,12 +202,13 @@ pub(crate) async fn run(service: Arc<EventService>) {
             service.state.members_changed.notified().await;
             let gathering_time = service.members.gathering_time();
             if !gathering_time.is_zero() {
-                sleep(gathering_time).await;
+                sleep(5 * gathering_time).await;
             }
         };
         let batch_is_due = async {
             let _ = changes.changed().await;
-            sleep(BATCH_DELAY).await;
+            // A reader does not wait for this, but logs the changes by itself.
+            sleep(BATCH_DELAY.max(5 * service.members.gathering_time())).await;
         };
         tokio::select! {
             // The links that close at shutdown are no lost members.

@@ -12,7 +12,7 @@ use super::umount::stop_node;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::services::handover::commands::{
-    ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
+    CutOffCommand, ForgetCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
 use crate::services::handover::leave::LAST_MEMBER;
 use crate::services::handover::reports::HandoverProgress;
@@ -100,6 +100,21 @@ fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> 
     Ok(!report.lost.is_empty())
 }
 
+/// Prints the members that are reached only through a node. Returns whether there are any.
+fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
+    let subject = node.clone().unwrap_or_else(|| "this node".to_owned());
+    // A node of an earlier release does not know the question, and forwards nothing.
+    let names = state.call(&CutOffCommand { node }).unwrap_or_default();
+    if !names.is_empty() {
+        print_note(format!(
+            "Warning: the only path to {} leads through {subject}, so the cell falls apart. \
+             To prevent that, add a member that both sides reach",
+            names.join(", ")
+        ));
+    }
+    !names.is_empty()
+}
+
 #[derive(Debug, Args)]
 pub(super) struct ForgetArgs {
     /// The node's id, id prefix or name
@@ -111,10 +126,12 @@ pub(super) struct ForgetArgs {
     state: StateArgs,
 }
 
-/// Removes another node. On a terminal, asks first if content is lost with it.
+/// Removes another node. On a terminal, asks first if content or a path is lost with it.
 pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
     let ForgetArgs { node, yes, state } = args;
-    if print_losses(&state, Some(node.clone()))? && !yes && io::stdin().is_terminal() {
+    let loses_content = print_losses(&state, Some(node.clone()))?;
+    let loses_path = print_cut_off(&state, Some(node.clone()));
+    if (loses_content || loses_path) && !yes && io::stdin().is_terminal() {
         require_yes("Forget the node anyway?", "the node is still a member")?;
     }
     let member = state.call(&ForgetCommand { node })?;
@@ -146,6 +163,9 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
         let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
         require_yes(&question, "this node is still a member")?;
         force = true;
+    }
+    if print_cut_off(state, None) && !force && io::stdin().is_terminal() {
+        require_yes("Leave anyway?", "this node is still a member")?;
     }
     if force && !is_last {
         // A node that is no member, or is broken, must still be able to go.

@@ -36,6 +36,7 @@ use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
 use super::route::HopId;
 use super::statement::{CHAIN_MAX, SignedStatement};
+use super::statement_relay::StatementRelay;
 use super::throttle::NodeThrottle;
 use super::ticket::{ADDRS_MAX, NodeAddr, distinct_addrs};
 use super::transport::{CloseReason, QuicConnection, QuicTransport};
@@ -74,6 +75,7 @@ pub(crate) struct PeerContext {
     former_traffic: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
+    pub(super) relay: StatementRelay,
     /// The gossiped state, for partial digests.
     pub(super) state_table: Mutex<StateTable<NodeId>>,
     pub(super) demand: DemandState,
@@ -129,6 +131,7 @@ impl PeerContext {
             former_traffic: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
+            relay: StatementRelay::default(),
             state_table: Mutex::new(StateTable::new(cell.me, generation)),
             demand: DemandState::default(),
             nearby: Mutex::default(),
@@ -254,9 +257,18 @@ impl PeerContext {
 
     /// Adds statements to the log, forwards the new statements, emits events and closes links to
     /// non-members.
-    pub(crate) fn add_statements(&self, statements: Vec<SignedStatement>, from: Option<NodeId>) {
+    pub(crate) fn add_statements(
+        &self,
+        mut statements: Vec<SignedStatement>,
+        from: Option<NodeId>,
+    ) {
         let (added, before, after) = {
             let mut log = lock(&self.log);
+            // Every link brings each statement.
+            statements.retain(|it| !log.contains(it));
+            if statements.is_empty() {
+                return;
+            }
             let before = log.statuses().clone();
             let added = log.add(statements).unwrap_or_else(|error| {
                 tracing::error!(%error, "statements were dropped");
@@ -267,11 +279,7 @@ impl PeerContext {
         if added.is_empty() {
             return;
         }
-        for link in self.links() {
-            if Some(link.node) != from {
-                link.send_statements(added.clone());
-            }
-        }
+        self.relay.pass_on(self, added, from);
         self.unsaved.notify_one();
         self.emit_membership_changes(&before, &after);
         lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
@@ -346,7 +354,7 @@ impl PeerContext {
     pub(crate) async fn save_on_change(self: Arc<Self>) {
         while self.until_stopped(self.unsaved.notified()).await.is_some() {
             self.until_stopped(tokio::time::sleep(
-                SAVE_DELAY.max(self.demand.gathering_time()),
+                SAVE_DELAY.max(5 * self.demand.gathering_time()),
             ))
             .await;
             jobs::try_round("could not store the membership", self.save()).await;
@@ -423,7 +431,7 @@ impl PeerContext {
             let old = links.insert(link.node, Arc::clone(link));
             old.inspect(|old| self.add_former_traffic(old))
         };
-        self.demand.note_link(link.node);
+        self.demand.note_link(link.node, self.links().len() == 1);
         link.conn.trust();
         lock(&self.refusals).remove(&link.node);
         if let Some(old) = &old {

@@ -24,7 +24,7 @@ use super::route::HopId;
 use super::transport::CloseReason;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
-use crate::base::{jobs, timeouts};
+use crate::base::{clock, jobs, timeouts};
 
 /// Gathers the changes for one plan.
 const PLAN_DELAY: Duration = Duration::from_millis(200);
@@ -32,12 +32,17 @@ const PLAN_DELAY: Duration = Duration::from_millis(200);
 const GATHERING_PER_MEMBER: Duration = Duration::from_millis(5);
 /// The longest time between two plans.
 const PLAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Replaces [`PLAN_INTERVAL`] while all members are up and all links are wanted.
+const SETTLED_PLAN_INTERVAL: Duration = Duration::from_secs(120);
 /// A request keeps a member's dialler busy for this long.
 const DEMAND_TIME: Duration = Duration::from_secs(8);
 /// A link closes after this much quiet, because a request or the end of an answer may be on its way.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 /// The most members that are dialled for good because their links broke.
 const LOST_MAX: usize = 8;
+/// The most members with a failed dial that are dialled again at a time. More would overload a network or a
+/// machine that is busy already, and so make further dials fail.
+const RETRIED_MAX: usize = 4;
 /// The members that reach each other make one dial to the rest in this time, all together.
 const PROBE_PAUSE: Duration = Duration::from_secs(2);
 
@@ -94,8 +99,12 @@ impl DemandState {
         lock(&self.plan).available.clone()
     }
 
-    pub(super) fn note_link(&self, node: NodeId) {
+    /// Takes a new link. If it is the only one, the failed dials were due to this node's own outage.
+    pub(super) fn note_link(&self, node: NodeId, is_only_link: bool) {
         let mut plan = lock(&self.plan);
+        if is_only_link {
+            plan.failed.clear();
+        }
         plan.failed.remove(&node);
         plan.demanded.remove(&node);
         plan.lost.retain(|it| *it != node);
@@ -182,13 +191,16 @@ fn set_aside(core: &PeerContext, plan: &mut LinkPlan, link: &Arc<PeerLink>) {
 pub(super) async fn keep_planning(core: Arc<PeerContext>) {
     let (mut changes, mut last_probe) = (core.changes.subscribe(), Instant::now());
     loop {
-        update_plan(&core, &mut last_probe);
+        let interval = match update_plan(&core, &mut last_probe) {
+            true => SETTLED_PLAN_INTERVAL,
+            false => PLAN_INTERVAL.min(core.config.link_idle_max),
+        };
         jobs::note_run();
         tokio::select! {
             () = core.stopped() => return,
             _ = changes.changed() => {}
             () = core.demand.lists_changed.notified() => {}
-            () = sleep(PLAN_INTERVAL.min(core.config.link_idle_max)), if core.demand.is_large() => {}
+            () = sleep(interval), if core.demand.is_large() => {}
         }
         core.until_stopped(sleep(PLAN_DELAY.max(core.demand.gathering_time())))
             .await;
@@ -196,11 +208,12 @@ pub(super) async fn keep_planning(core: Arc<PeerContext>) {
 }
 
 /// Makes a plan, and acts on it. `last_probe` is when the node last tried a member that no link leads to.
-pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) {
+/// Returns whether the plan is settled, so that time alone changes nothing.
+pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool {
     let mut others: Vec<NodeId> = core.with_log(|log| log.members().collect());
     let is_large = others.len() > core.config.small_cell_members_max;
     if !is_large && !core.demand.is_large() {
-        return;
+        return true;
     }
     others.retain(|it| *it != core.me);
     let (lists, links) = (read_link_lists(core), core.links());
@@ -224,14 +237,11 @@ pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) {
     let (failed, answering): (Vec<_>, Vec<_>) =
         dialable.iter().partition(|it| plan.failed.contains(it));
     let mut wanted = mesh::choose_neighbours(core.me, &answering);
-    wanted.extend(
-        old.iter()
-            .chain(&plan.lost)
-            .chain(failed.iter().filter(|it| is_reached(it))),
-    );
-    if links.is_empty() && !failed.is_empty() {
-        wanted.extend(&others);
-    }
+    wanted.extend(old.iter().chain(&plan.lost));
+    let mut retried: Vec<NodeId> = failed;
+    retried.retain(|it| links.is_empty() || is_reached(it));
+    let turn = clock::now_ms() / 1000 / PLAN_INTERVAL.as_secs();
+    wanted.extend(mesh::take_turn(&retried, RETRIED_MAX, turn));
     let reached_count = u32::try_from(others.len() - unreached.len() + 1).unwrap_or(u32::MAX);
     let mut is_changed =
         plan.demanded.len() != demands || plan.is_large != is_large || plan.wanted != wanted;
@@ -260,12 +270,16 @@ pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) {
         is_changed |= plan.demanded.contains_key(&node);
     }
     plan.available = available;
+    let is_settled = plan.available.len() == others.len()
+        && plan.demanded.is_empty()
+        && links.iter().all(|it| plan.wanted.contains(&it.node));
     if is_large {
         give_up_idle_links(core, plan, (&others, &lists), links);
     }
     if is_changed {
         core.notify_changed();
     }
+    is_settled
 }
 
 /// Gives up the unwanted idle links that this node has dialled, unless one is the only way to its member.

@@ -18,7 +18,7 @@ use super::core::PeerContext;
 use super::gossip::KEY_LINKS;
 use super::key::take_random;
 use super::link::PeerLink;
-use super::mesh::LinkList;
+use super::mesh::{self, LinkList};
 use super::route::{HopId, PieceJoiner, Route, RouteStep};
 use super::throttle::{Direction, LinkThrottle, NodeThrottle, PeerLocality};
 use crate::base::id::NodeId;
@@ -101,12 +101,30 @@ pub(super) fn carries_routes(link: &PeerLink) -> bool {
 
 /// Gossips the direct links of this node.
 pub(super) fn publish(core: &PeerContext) {
+    core.gossip
+        .set_own(KEY_LINKS, Some(list_own_links(core).encode()));
+}
+
+fn list_own_links(core: &PeerContext) -> LinkList {
     let members: Vec<NodeId> = core.with_log(|log| log.members().collect());
     let others = members.into_iter().filter(|it| *it != core.me);
     let is_linked = |hop: &HopId| core.link_at(*hop).is_some_and(|it| carries_routes(&it));
     let (linked, unlinked) = others.map(HopId::of).partition(is_linked);
-    let list = LinkList::new(core.config.reach.forwards, linked, unlinked);
-    core.gossip.set_own(KEY_LINKS, Some(list.encode()));
+    LinkList::new(core.config.reach.forwards, linked, unlinked)
+}
+
+/// Returns the members that only the links of `node` lead to. If that is this node, a neighbour's view counts.
+pub(super) fn list_cut_off_without(core: &PeerContext, node: NodeId) -> Vec<NodeId> {
+    let mut lists = read_link_lists(core);
+    lists.insert(HopId::of(core.me), list_own_links(core));
+    let neighbours = core.links().into_iter().filter(|it| carries_routes(it));
+    let mut starts = std::iter::once(core.me).chain(neighbours.map(|it| it.node));
+    let Some(start) = starts.find(|it| *it != node && lists.contains_key(&HopId::of(*it))) else {
+        return Vec::new();
+    };
+    let cut_off = mesh::find_cut_off(HopId::of(start), HopId::of(node), &lists);
+    let is_cut_off = |it: &NodeId| cut_off.contains(&HopId::of(*it));
+    core.with_log(|log| log.members().filter(is_cut_off).collect())
 }
 
 /// Returns the links that the other members gossip.

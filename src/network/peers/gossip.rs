@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv6Addr, SocketAddr};
+use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
@@ -63,15 +64,20 @@ impl RemoteGossipState {
         if version == 0 || (generation, version) <= (self.generation, self.version) {
             return Vec::new();
         }
-        let values = values.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-        let old = std::mem::replace(&mut self.values, values);
         (self.generation, self.version) = (generation, version);
-        let changed = self.values.iter().filter(|(k, v)| old.get(*k) != Some(v));
-        let gone = old.keys().filter(|key| !self.values.contains_key(*key));
-        changed
-            .map(|(key, value)| (key.clone(), Some(value.clone())))
-            .chain(gone.map(|key| (key.clone(), None)))
-            .collect()
+        let values: BTreeMap<&str, &str> = values.collect();
+        let mut changes = Vec::new();
+        for (&key, &value) in &values {
+            if self.values.get(key).is_none_or(|old| old != value) {
+                self.values.insert(key.to_owned(), value.to_owned());
+                changes.push((key.to_owned(), Some(value.to_owned())));
+            }
+        }
+        if self.values.len() > values.len() {
+            let gone = (self.values).extract_if(.., |key, _| !values.contains_key(key.as_str()));
+            changes.extend(gone.map(|(key, _)| (key, None)));
+        }
+        changes
     }
 }
 
@@ -168,6 +174,18 @@ impl GossipState {
     /// Returns a value from a remote node's state.
     pub(crate) fn value(&self, node: NodeId, key: &str) -> Option<String> {
         lock(&self.seen).get(&node)?.values.get(key).cloned()
+    }
+
+    /// Lists the values of all remote nodes whose keys start with `prefix`.
+    pub(crate) fn values_below(&self, prefix: &str) -> Vec<(NodeId, String)> {
+        let mut found = Vec::new();
+        for (node, state) in &*lock(&self.seen) {
+            let from = (Bound::Included(prefix), Bound::Unbounded);
+            let below =
+                (state.values.range::<str, _>(from)).take_while(|it| it.0.starts_with(prefix));
+            found.extend(below.map(|it| (*node, it.1.clone())));
+        }
+        found
     }
 
     /// Returns (node, key suffix, value) for the live remote nodes' keys starting with `prefix`.

@@ -140,7 +140,14 @@ pub(crate) async fn run_chitchat(core: Arc<PeerContext>) {
     let generation = core.generation + core.gossip.starts.fetch_add(1, Ordering::Relaxed);
     let handle = Arc::new(start(&core, generation).await);
     *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
-    start_rounds_with(&core, &core.links());
+    start_rounds(
+        &core,
+        if core.demand.is_large() {
+            1
+        } else {
+            usize::MAX
+        },
+    );
     core.gossip.wake.notify_one();
     jobs::note_run();
     let end = tokio::select! {
@@ -201,7 +208,8 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
             () = core.stopped() => return,
         }
         if core.demand.is_large() {
-            sleep(core.demand.gathering_time() / 4).await;
+            // An edit changes the state of every member, and its own way to them must come first.
+            sleep(core.demand.gathering_time()).await;
         }
         let Some(handle) = lock(&gossip.handle).clone() else {
             continue;
@@ -214,7 +222,14 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         drop(chitchat);
         alive.append(&mut core.demand.list_available());
         if pushed {
-            start_rounds(&core, PUSH_PEERS);
+            start_rounds(
+                &core,
+                if core.demand.is_large() {
+                    1
+                } else {
+                    PUSH_PEERS
+                },
+            );
         }
         let others = core.with_log(|log| log.members().count().saturating_sub(1));
         pace.note_links(core.links().len(), others, Instant::now());
@@ -239,7 +254,10 @@ fn start_rounds(core: &PeerContext, count: usize) {
 
 /// Starts a round with a newly connected peer.
 pub(super) fn greet(core: &PeerContext, link: &Arc<PeerLink>) {
-    start_rounds_with(core, std::slice::from_ref(link));
+    // Rounds that run side by side would each carry all states of a large cell.
+    if !large_cell::uses_partial_digests(core) || core.links().len() == 1 {
+        start_rounds_with(core, std::slice::from_ref(link));
+    }
     core.gossip.wake.notify_one();
 }
 

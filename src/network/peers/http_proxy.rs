@@ -24,7 +24,10 @@ pub(super) async fn connect(proxy: &TcpProxy, target: &str) -> io::Result<TcpStr
         let cause = causes
             .last()
             .map_or_else(|| error.to_string(), ToString::to_string);
-        io::Error::other(format!("the proxy {}: {cause}", proxy.host))
+        io::Error::other(format!(
+            "the proxy {}: {cause} (check its address and password, and that it allows CONNECT to {target})",
+            proxy.host
+        ))
     })?;
     Ok(stream.into_inner())
 }

@@ -88,6 +88,8 @@ pub struct MemberInfo {
     pub connected: bool,
     /// The current or last known address.
     pub addr: Option<SocketAddr>,
+    /// The port that the node names as its own. A router can give `addr` another one.
+    pub port: Option<u16>,
     /// The path of the connection.
     pub path: Option<PeerPath>,
     /// Unix time in milliseconds at which the last connection ended, unless there is one again.
@@ -119,6 +121,7 @@ pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
             state: MemberState::Pending { code, at },
             connected: false,
             addr: Some(addr),
+            port: None,
             path: None,
             last_seen_ms: None,
             rtt_ms: None,
@@ -170,6 +173,7 @@ fn member_info(
         state,
         connected: is_connected,
         addr,
+        port: core.addrs_of(node).last().map(SocketAddr::port),
         path: is_connected.then(|| {
             link.as_ref()
                 .map_or(PeerPath::OnDemand, |it| describe_path(core, it))
@@ -200,7 +204,11 @@ pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
     let mut changes = core.changes.subscribe();
     loop {
         let pause = async {
-            let _idle = timeout(IDLE_PAUSE, changes.changed()).await;
+            let _idle = timeout(
+                IDLE_PAUSE.max(30 * core.demand.gathering_time()),
+                changes.changed(),
+            )
+            .await;
             sleep(HOUSEKEEPING_INTERVAL.max(4 * core.demand.gathering_time())).await;
         };
         if core.until_stopped(pause).await.is_none() {

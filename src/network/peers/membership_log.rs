@@ -86,6 +86,11 @@ impl MembershipLog {
         self.statements.iter().map(|(id, (s, _))| (id, s))
     }
 
+    /// Returns whether the log has a statement.
+    pub(crate) fn contains(&self, statement: &SignedStatement) -> bool {
+        self.statements.contains_key(&statement.id())
+    }
+
     /// Returns the status of every known node.
     pub(crate) fn statuses(&self) -> &BTreeMap<NodeId, MemberStatus> {
         &self.statuses
@@ -116,8 +121,9 @@ impl MembershipLog {
 
     /// Iterates over the current members.
     pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
-        let known = self.statuses.keys().copied();
-        known.filter(|node| self.is_member(*node))
+        let known = self.statuses.iter();
+        let members = known.filter(|it| matches!(it.1, MemberStatus::Member { .. }));
+        members.map(|it| *it.0)
     }
 
     /// Whether the node is a member that holds only read-only certificates.
@@ -150,7 +156,7 @@ impl MembershipLog {
     ) -> Result<Vec<SignedStatement>, PeersError> {
         let waiting: Vec<_> = batch
             .into_iter()
-            .filter(|s| !self.statements.contains_key(&s.id()))
+            .filter(|s| !self.contains(s))
             .filter_map(|s| s.verified().map(|b| (s, b)))
             .filter(|(_, b)| b.cell() == self.cell)
             .collect();
@@ -241,7 +247,7 @@ impl MembershipLog {
         node: NodeId,
         chain: &[SignedStatement],
     ) -> Option<MemberStatus> {
-        if chain.iter().all(|s| self.statements.contains_key(&s.id())) {
+        if chain.iter().all(|s| self.contains(s)) {
             return self.status(node).cloned();
         }
         let mut with = self.clone();

@@ -82,6 +82,16 @@ pub(super) fn choose_neighbours(me: NodeId, candidates: &[NodeId]) -> BTreeSet<N
     nearest.map(|it| it.1).collect()
 }
 
+/// Returns up to `count` members, so that successive turns go round all of them.
+pub(super) fn take_turn(members: &[NodeId], count: usize, turn: u64) -> Vec<NodeId> {
+    let first = turn
+        .wrapping_mul(count as u64)
+        .checked_rem(members.len() as u64);
+    let first = first.and_then(|it| usize::try_from(it).ok()).unwrap_or(0);
+    let from_first = members[first..].iter().chain(&members[..first]);
+    from_first.take(count).copied().collect()
+}
+
 /// Removes `start` from `unreached`, with every member that gossiped links lead to from there.
 ///
 /// The list of a dead member is outdated, but no living member leads to it for long.
@@ -96,6 +106,20 @@ pub(super) fn follow_links(
             open.extend(list.take_linked(unreached));
         }
     }
+}
+
+/// Returns the members to which every way from `start` passes `gone`.
+pub(super) fn find_cut_off(
+    start: HopId,
+    gone: HopId,
+    lists: &BTreeMap<HopId, LinkList>,
+) -> BTreeSet<HopId> {
+    let mut unreached_now: BTreeSet<HopId> = lists.keys().copied().collect();
+    let mut unreached_then = unreached_now.clone();
+    unreached_then.remove(&gone);
+    follow_links(start, lists, &mut unreached_now);
+    follow_links(start, lists, &mut unreached_then);
+    &unreached_then - &unreached_now
 }
 
 #[cfg(test)]
@@ -147,6 +171,20 @@ mod tests {
             let mut unreached = BTreeSet::from_iter(hops(&members));
             follow_links(HopId::of(living[0]), &lists, &mut unreached);
             assert_eq!(unreached, BTreeSet::from_iter(hops(dead)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn turns_are_bounded_and_leave_nobody_out() {
+        for count in [0, 3, 4, 41, 200] {
+            let members = make_members(&mut fastrand::Rng::with_seed(1), count);
+            let turns = (77..)
+                .take(count.div_ceil(4))
+                .map(|it| take_turn(&members, 4, it));
+            let turns: Vec<_> = turns.collect();
+            assert!(turns.iter().all(|it| it.len() == count.min(4)));
+            assert_eq!(BTreeSet::from_iter(turns.concat()).len(), count);
+            assert!(take_turn(&members, 4, u64::MAX).len() <= 4);
         }
     }
 

@@ -71,6 +71,8 @@ pub(super) struct TunnelHub {
     members: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     per_address: AddressLimiter,
+    /// Why the proxy has last failed to connect to each node.
+    proxy_failures: Mutex<HashMap<NodeId, String>>,
     closed: CancellationToken,
 }
 
@@ -112,6 +114,7 @@ impl TunnelHub {
             members: Arc::new(Semaphore::new(MEMBER_TUNNELS_MAX)),
             strangers: Arc::new(Semaphore::new(STRANGER_TUNNELS_MAX)),
             per_address: AddressLimiter::default(),
+            proxy_failures: Mutex::default(),
             closed: CancellationToken::new(),
         })
     }
@@ -136,7 +139,15 @@ impl TunnelHub {
         // The port hands clients with this name to the peer network, and not to HTTP.
         config.alpn_protocols.push(ALPN_BULK.to_vec());
         let stream = match proxy {
-            Some(proxy) => http_proxy::connect(proxy, &addr.to_string()).await?,
+            Some(proxy) => {
+                let stream = http_proxy::connect(proxy, &addr.to_string()).await;
+                let mut failures = lock(&self.proxy_failures);
+                match &stream {
+                    Ok(_) => failures.remove(&node),
+                    Err(error) => failures.insert(node, error.to_string()),
+                };
+                stream?
+            }
             None => TcpStream::connect(addr).await?,
         };
         tcp::configure(&stream)?;
@@ -149,6 +160,11 @@ impl TunnelHub {
         stream.write_u16(own_port).await?;
         stream.flush().await?;
         self.run((node, addr), stream.into(), ())
+    }
+
+    /// Returns why the proxy has failed, if it did at the last dial of a node.
+    pub(super) fn describe_proxy_failure(&self, node: NodeId) -> Option<String> {
+        lock(&self.proxy_failures).get(&node).cloned()
     }
 
     /// Returns whether a TLS client asks for a tunnel.

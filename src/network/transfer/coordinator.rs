@@ -104,6 +104,8 @@ struct TransferCoordinator<'a> {
     waiting: HashMap<u64, BlockedRead>,
     readers: HashMap<ReaderId, u64>,
     connected: BTreeSet<NodeId>,
+    /// When `connected` is read again.
+    peers_due: Instant,
     stall: stall::StallClock,
 }
 
@@ -131,6 +133,7 @@ pub(super) async fn run(
         waiting: HashMap::new(),
         readers: HashMap::new(),
         connected: BTreeSet::new(),
+        peers_due: Instant::now(),
         stall: stall::StallClock::default(),
     };
     if let Some(pace) = coordinator.orders.pace {

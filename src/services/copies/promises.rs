@@ -108,16 +108,16 @@ pub(crate) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
 /// Drives the state machine's timers and ends promises to former members, until the node stops.
 pub(crate) async fn run(service: Arc<PromiseService>) {
     loop {
-        tokio::time::sleep(TICK).await;
         jobs::note_run();
+        while lock(&service.promise_book.machine).is_idle() {
+            service.promise_book.handled.notified().await;
+        }
+        tokio::time::sleep(TICK).await;
         let gone: Vec<NodeId> = {
             let Some(peers) = service.members.peers() else {
                 continue;
             };
             let machine = lock(&service.promise_book.machine);
-            if machine.is_idle() {
-                continue;
-            }
             let all = machine.promises().values().flat_map(|p| p.keys().copied());
             all.filter(|n| !peers.is_member(*n)).collect()
         };

@@ -55,6 +55,14 @@ pub struct LossesCommand {
 }
 command!(LossesCommand, "placement losses" => LossReport, NO_TIMEOUT);
 
+/// Names the members that lose their last path to the rest of the cell if a node goes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CutOffCommand {
+    /// The node's id, id prefix or name. Defaults to this node.
+    pub node: Option<String>,
+}
+command!(CutOffCommand, "placement cut-off" => Vec<String>);
+
 impl HandoverService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, LeaveCommand { force }| async move {
@@ -68,6 +76,11 @@ impl HandoverService {
         });
         table.add(self, |this, LossesCommand { node }| async move {
             this.losses.list_losses(this.find_subject(node)?).await
+        });
+        table.add(self, |this, CutOffCommand { node }| async move {
+            let peers = this.members.require_peers()?;
+            let cut_off = peers.list_cut_off_without(this.find_subject(node)?);
+            Ok(cut_off.iter().map(|it| this.members.name_of(*it)).collect())
         });
         table.add(self, |this, AwaitDrainCommand { node }| async move {
             let subject = this.find_subject(Some(node))?;

@@ -48,6 +48,7 @@ pub(crate) fn peer_status(
         state: state_name(&m).to_owned(),
         name: m.name,
         addr: m.addr.map(|a| a.to_string()),
+        port: m.port,
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -82,7 +83,7 @@ impl HealthService {
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(crate::base::git_program::describe_absence());
         warnings.extend(self.certificate_problems().into_iter().map(|it| it.1));
-        warnings.extend(peers.and_then(|it| it.describe_mapping_failure()));
+        warnings.extend(peers.iter().flat_map(|it| it.describe_reach_failures()));
         let is_paused = peers.is_some_and(|it| it.is_paused());
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();

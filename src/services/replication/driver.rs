@@ -136,9 +136,15 @@ pub(crate) async fn run(
                 r.sweep();
                 sweep.reset_after(SWEEP_INTERVAL.max(10 * service.members.gathering_time()));
             }
-            _ = cover.tick(), if is_active => r.check_orphaned_heads(),
+            _ = cover.tick(), if is_active => {
+                r.check_orphaned_heads();
+                cover.reset_after(COVER_INTERVAL.max(2 * service.members.gathering_time()));
+            }
             _ = idle_sweep.tick(), if !is_active => r.sweep(),
-            _ = idle_cover.tick(), if !is_active => r.check_orphaned_heads(),
+            _ = idle_cover.tick(), if !is_active => {
+                r.check_orphaned_heads();
+                idle_cover.reset_after(IDLE_COVER.max(20 * service.members.gathering_time()));
+            }
         }
     }
 }
@@ -331,10 +337,8 @@ impl ReplicationDriver<'_> {
         let Some(p) = self.service.members.peers() else {
             return;
         };
-        for (node, keys) in p.states() {
-            for (key, value) in keys {
-                self.handle_gossip(node, &key, &value);
-            }
+        for (node, value) in p.state_values_below(GOSSIP_KEY) {
+            self.handle_gossip(node, GOSSIP_KEY, &value);
         }
     }
 

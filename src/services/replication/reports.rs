@@ -14,6 +14,9 @@ pub struct PeerStatus {
     /// The peer's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
+    /// The port that the peer names as its own. A router can give `addr` another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// `local`, `direct`, `tcp`, `forwarded` or `on-demand`; absent without a connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,

@@ -88,11 +88,9 @@ impl ClockWatch {
             return;
         };
         let mut due = BTreeMap::new();
+        let own = peers.own_state(GOSSIP_KEY);
         for peer in self.members.connected() {
-            let steps = [
-                peers.own_state(GOSSIP_KEY),
-                peers.state_value(peer, GOSSIP_KEY),
-            ];
+            let steps = [own.clone(), peers.state_value(peer, GOSSIP_KEY)];
             if *measured.entry(peer).or_default() != steps {
                 due.insert(peer, steps);
             }

@@ -33,6 +33,8 @@ use crate::volume::view::View;
 const GOSSIP_KEY: &str = "retention";
 /// The most meetings in a gossip value, which has at most 4 KiB.
 const GOSSIPED_MEETINGS_MAX: usize = 128;
+/// A large cell rounds the times of meetings up to a multiple of this.
+const MEETING_STEP_MS: u64 = 60_000;
 /// Interval for reading the gossiped heads.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Collects the events of members that come or go together.
@@ -132,7 +134,8 @@ impl PresenceTracker {
     pub(crate) async fn track(self: Arc<Self>) {
         loop {
             let changed = self.ledger.members_changed.notified();
-            let _either_way = tokio::time::timeout(INTERVAL, changed).await;
+            let interval = INTERVAL.max(100 * self.members.gathering_time());
+            let _either_way = tokio::time::timeout(interval, changed).await;
             // Every member gossips each absence, so those of a few seconds must pass unseen in a large cell.
             tokio::time::sleep(EVENT_DELAY.max(20 * self.members.gathering_time())).await;
             let observed = self.blocking(|this| {
@@ -204,6 +207,11 @@ impl PresenceTracker {
         let views: Vec<_> = self.volumes.all().iter().map(|it| it.view()).collect();
         let stamps = views.iter().flat_map(|view| view.heads.iter());
         let now_ms = (stamps.map(|head| head.stamp.hlc.wall_ms())).fold(clock::now_ms(), u64::max);
+        // With equal times, the members of a large cell need not gossip each other's again. A later time keeps more.
+        let is_large = self.members.peers().is_some_and(|it| it.is_large_cell());
+        let now_ms = now_ms
+            .checked_next_multiple_of(if is_large { MEETING_STEP_MS } else { 1 })
+            .unwrap_or(u64::MAX);
         let mut ledger = self.ledger.lock();
         ledger.retain_members(|node| by_short_id.contains_key(&node.short()));
         for member in members {

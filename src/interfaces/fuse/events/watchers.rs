@@ -22,7 +22,15 @@ pub(super) fn watched_inodes(device: u64) -> HashSet<InodeNumber> {
     let mut watched = HashSet::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    for pid in pids.filter(|pid| *pid != std::process::id()) {
+    let own_program = fs::read_link("/proc/self/exe").ok();
+    // Nodes watch nothing. On a machine with many, each would otherwise read the descriptors of all others.
+    let may_watch = |pid: &u32| {
+        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|it| Some(it) != own_program)
+    };
+    for pid in pids
+        .filter(|pid| *pid != std::process::id())
+        .filter(may_watch)
+    {
         // A process may exit at any moment, or belong to another user.
         for fd in inotify_descriptors(pid).unwrap_or_default() {
             let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();

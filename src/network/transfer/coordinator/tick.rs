@@ -10,6 +10,7 @@ use super::{
 };
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
+use crate::network::peers::PeerNetwork;
 use crate::network::transfer::scheduler::{DownloadId, SchedulerInput};
 use crate::network::transfer::{DownloadStatus, FileDownloadStatus, TransferMessage};
 
@@ -18,14 +19,9 @@ impl TransferCoordinator<'_> {
         let Some(peers) = self.shared.peers.get().cloned() else {
             return;
         };
-        let up: BTreeSet<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
-        self.scheduler.set_unlinked(peers.list_on_demand());
-        let before = std::mem::replace(&mut self.connected, up.clone());
-        for peer in before.difference(&up) {
-            self.dispatch(SchedulerInput::Down(*peer));
-        }
-        for peer in up.difference(&before) {
-            self.dispatch(SchedulerInput::Up(*peer));
+        if self.peers_due <= Instant::now() {
+            self.peers_due = Instant::now() + peers.gathering_time() / 2;
+            self.follow_peers(&peers);
         }
         let alive = std::mem::take(&mut *lock(&self.shared.alive));
         for peer in alive {
@@ -40,6 +36,19 @@ impl TransferCoordinator<'_> {
         self.finalize_next();
         self.flush();
         self.publish_status();
+    }
+
+    /// Tells the scheduler which members have come or gone.
+    fn follow_peers(&mut self, peers: &PeerNetwork) {
+        let up: BTreeSet<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
+        self.scheduler.set_unlinked(peers.list_on_demand());
+        let before = std::mem::replace(&mut self.connected, up.clone());
+        for peer in before.difference(&up) {
+            self.dispatch(SchedulerInput::Down(*peer));
+        }
+        for peer in up.difference(&before) {
+            self.dispatch(SchedulerInput::Up(*peer));
+        }
     }
 
     /// Whether ticks have nothing to do until the next message arrives.

@@ -213,7 +213,7 @@ impl ScheduledFile {
         }
         self.requested.remove(chunk);
         self.faults = 0;
-        (self.search.millidoublings, self.search.asked) = (0, 0);
+        (self.search.microdoublings, self.search.asked) = (0, 0);
         (self.stuck_since, self.stuck_reported) = (None, false);
         self.left = self.left.saturating_sub(self.len_of(chunk).into());
         true

@@ -2,15 +2,23 @@
 //!
 //! In a large cell, a query to every peer would link every node to every other. Content usually spreads along the
 //! existing links, so a file asks other peers only while it starves: ever more of them, and fast if a reader waits.
+//!
+//! Dials cost bandwidth and processor time, whose lack makes more files starve. A background search therefore waits
+//! for the answers of the peers that it has asked, and slows down once the content is on its way.
 
 use std::collections::BTreeSet;
 
-use super::{ChunkScheduler, DownloadId, NodeId, ScheduledFile};
+use super::{ChunkAvailability, ChunkScheduler, DownloadId, NodeId, ScheduledFile};
 
 /// The number of asked peers doubles in this time while a reader lacks a holder.
 const READER_DOUBLING_MS: u64 = 100;
 /// The same for a background download.
-const DOUBLING_MS: u64 = 3_000;
+const DOUBLING_MS: u64 = 5_000;
+/// The same while a peer has a part of the file, and so probably gets more.
+const SPREADING_DOUBLING_MS: u64 = 30_000;
+/// More than any cell needs.
+const DOUBLINGS_MAX: u64 = 16;
+const MICRO: u64 = 1_000_000;
 
 impl ChunkScheduler {
     /// Sets the connected peers for which a query must first make a link.
@@ -33,8 +41,18 @@ impl ChunkScheduler {
             let Some(doubling_ms) = doubling_ms else {
                 continue;
             };
-            file.search.millidoublings += elapsed * 1000 / doubling_ms;
-            let due = (1 << (file.search.millidoublings / 1000).min(20)) - 1;
+            let doublings_before = file.search.microdoublings / MICRO;
+            file.search.microdoublings += elapsed * MICRO / doubling_ms;
+            let doublings = file.search.microdoublings / MICRO;
+            let due = (1 << doublings.min(DOUBLINGS_MAX)) - 1;
+            if doublings_before < doublings.min(DOUBLINGS_MAX) {
+                // A peer that had nothing may have chunks by now, and needs no dial.
+                let linked = file
+                    .holders
+                    .iter_mut()
+                    .filter(|it| !self.unlinked.contains(it.0));
+                linked.for_each(|(_, holder)| holder.next = holder.next.min(now));
+            }
             let peers = self.unlinked.iter().cycle().skip(first);
             for peer in peers.take(self.unlinked.len()) {
                 if file.search.asked < due && !file.holders.contains_key(peer) {
@@ -57,7 +75,14 @@ impl ChunkScheduler {
             return Some(READER_DOUBLING_MS);
         }
         let mut ready = self.peers.iter().filter(|it| it.1.is_available(now));
-        (file.keep && !ready.any(|it| file.can_supply(*it.0))).then_some(DOUBLING_MS)
+        let mut holders = file.holders.values();
+        let awaits_answer = (holders.clone()).any(|it| it.asked_at.is_some() && !it.is_known);
+        let doubling_ms = match holders.any(|it| matches!(it.held, ChunkAvailability::Some(_))) {
+            true => SPREADING_DOUBLING_MS,
+            false => DOUBLING_MS,
+        };
+        let starves = file.keep && !ready.any(|it| file.can_supply(*it.0));
+        (starves && !awaits_answer).then_some(doubling_ms)
     }
 
     /// Returns whether a file has yet to query some peers.
@@ -72,22 +97,29 @@ impl ChunkScheduler {
 #[derive(Debug, Default)]
 pub(super) struct HolderSearch {
     pub(super) checked_at: u64,
-    pub(super) millidoublings: u64,
+    pub(super) microdoublings: u64,
     pub(super) asked: u32,
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ChunkAvailability, ChunkSet, SchedulerInput, SchedulerOutput};
+    use super::super::{ChunkSet, SchedulerInput, SchedulerOutput};
     use super::*;
 
+    fn only_chunk(chunk: u32) -> ChunkSet {
+        let mut set = ChunkSet::none(9);
+        set.insert(chunk);
+        set
+    }
+
     /// Returns the number of peers, of 200, that a download queries in some time. Only peer 0 has a link.
-    fn count_queried(neighbour_has_it: bool, has_reader: bool, time_ms: u64) -> usize {
+    /// The download lacks chunk 0, and all peers give the same answer, if any.
+    fn count_queried(answer: Option<&ChunkAvailability>, has_reader: bool, time_ms: u64) -> usize {
         let mut scheduler = ChunkScheduler::new(7);
         let peers: Vec<_> = (0..200).map(|it| NodeId([it; 32])).collect();
         scheduler.set_unlinked(peers[1..].iter().copied().collect());
         let mut inputs: Vec<_> = peers.iter().copied().map(SchedulerInput::Up).collect();
-        let (file, lens, missing) = (1, [1000; 9].into(), ChunkSet::all(9));
+        let (file, lens, missing) = (1, [1000; 9].into(), only_chunk(0));
         inputs.push(SchedulerInput::Open {
             file,
             lens,
@@ -108,11 +140,12 @@ mod tests {
                 for output in scheduler.handle(input, now) {
                     if let SchedulerOutput::QueryAvailability { peer, .. } = output {
                         queried.insert(peer);
-                        let held = match neighbour_has_it {
-                            true => ChunkAvailability::Whole,
-                            false => ChunkAvailability::Nothing,
-                        };
-                        inputs.push(SchedulerInput::Availability { peer, file, held });
+                        let answer = answer.cloned().map(|held| SchedulerInput::Availability {
+                            peer,
+                            file,
+                            held,
+                        });
+                        inputs.extend(answer);
                     }
                 }
             }
@@ -123,10 +156,21 @@ mod tests {
 
     #[test]
     fn only_a_starving_file_asks_peers_without_a_link() {
-        assert_eq!(count_queried(true, true, 7_000), 1);
-        assert_eq!(count_queried(false, false, 2_900), 1);
-        assert_eq!(count_queried(false, false, 10_000), 8);
-        assert_eq!(count_queried(false, false, 30_000), 200);
-        assert_eq!(count_queried(false, true, 1_000), 200);
+        let (whole, nothing) = (
+            Some(&ChunkAvailability::Whole),
+            Some(&ChunkAvailability::Nothing),
+        );
+        assert_eq!(count_queried(whole, true, 7_000), 1);
+        assert_eq!(count_queried(nothing, false, 4_900), 1);
+        assert_eq!(count_queried(nothing, false, 17_000), 8);
+        assert_eq!(count_queried(nothing, false, 45_000), 200);
+        assert_eq!(count_queried(nothing, true, 1_000), 200);
+    }
+
+    #[test]
+    fn a_background_search_waits_for_late_answers_and_for_spreading_content() {
+        assert_eq!(count_queried(None, false, 7_000), 1);
+        let part = ChunkAvailability::Some(only_chunk(5));
+        assert_eq!(count_queried(Some(&part), false, 45_000), 2);
     }
 }

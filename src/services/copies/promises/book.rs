@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
+
 use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 use crate::base::format;
 use crate::base::id::{NodeId, Oid, VolumeName};
@@ -33,6 +35,8 @@ pub(crate) struct PromiseBook {
     path: PathBuf,
     pub(super) machine: Mutex<PromiseMachine<CopyKey>>,
     verified: Mutex<HashMap<CopyKey, Instant>>,
+    /// Signals that the machine has had an input, and may need ticks again.
+    pub(super) handled: Notify,
     started: Instant,
 }
 
@@ -48,6 +52,7 @@ impl PromiseBook {
             path,
             machine: Mutex::new(PromiseMachine::new(kept)),
             verified: Mutex::default(),
+            handled: Notify::new(),
             started: Instant::now(),
         })
     }
@@ -72,6 +77,7 @@ impl PromiseBook {
         input: CopyInput<CopyKey>,
     ) -> Vec<CopyOutput<CopyKey>> {
         let mut out = machine.handle(input, self.now());
+        self.handled.notify_one();
         if out.iter().any(|o| matches!(o, CopyOutput::Persist))
             && let Err(e) = save_promises(&self.path, machine.promises())
         {

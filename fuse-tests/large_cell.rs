@@ -1,0 +1,78 @@
+//! The features that ask every member, in a cell too large for a link to each.
+
+use std::fs;
+use std::time::Duration;
+
+use cellfs::services::retention::reports::PurgeReport;
+use testkit::fresh_noise;
+
+use crate::harness::copies::{copy_on_node, wait_for_same, where_file};
+use crate::harness::observers::{fetch_route, url_token_header};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+
+const MEMBERS: usize = 34;
+
+fn wait_for_peers(node: &RunningNode, connected: usize, on_demand_min: usize) {
+    let is_so = || {
+        let paths = node.status().peers.into_iter().filter_map(|it| it.path);
+        let paths: Vec<_> = paths.collect();
+        let on_demand = paths.iter().filter(|it| *it == "on-demand").count();
+        paths.len() == connected && on_demand >= on_demand_min
+    };
+    wait_until(2 * SOON, is_so, || format!("{:#?}", node.status().peers));
+}
+
+/// Waits until `count` of the nodes keep a file, and returns their indexes.
+fn wait_for_keepers(nodes: &[RunningNode], path: &str, count: usize) -> Vec<usize> {
+    let mut keepers = Vec::new();
+    let has_count = || {
+        let file = where_file(&nodes[0], path);
+        keepers = (0..nodes.len())
+            .filter(|it| copy_on_node(&file, &nodes[*it]).0)
+            .collect();
+        keepers.len() == count
+    };
+    wait_until(2 * SOON, has_count, || nodes[0].cli(&["layout"]));
+    keepers
+}
+
+#[needs::fuse]
+#[test]
+fn levels_copies_drains_and_purges_reach_members_without_a_link() {
+    let lab = TestCluster::with_timeout(Duration::from_secs(1100));
+    let mut nodes = lab.cell(MEMBERS);
+    wait_for_peers(&nodes[20], MEMBERS - 1, MEMBERS / 2);
+
+    nodes[20].write("secret", "a password");
+    nodes[20].cli(&["sync", "--on", "all", "--timeout", "90s"]);
+    assert!(nodes.iter().all(|it| it.has("secret", "a password")));
+    let header = url_token_header(&nodes[7], &[]);
+    let route = "/v1/files/cell/secret?consistency=leader";
+    let answer = fetch_route(&nodes[7], route, &["-H", &header]);
+    assert_eq!(answer, (200, "a password".to_owned()));
+
+    nodes[0].cli(&["replicas", "2"]);
+    let large = fresh_noise(5 << 20);
+    nodes[0].write("large", &large);
+    nodes[0].cli(&["sync", "--on", "2", "--timeout", "90s"]);
+    let keeper = wait_for_keepers(&nodes, "large", 2)[1];
+    nodes[0].cli(&["drain", nodes[keeper].name()]);
+    drop(nodes.remove(keeper).kill());
+    let keeper = wait_for_keepers(&nodes, "large", 2)[1];
+    nodes[0].cli(&["forget", nodes[keeper].name(), "--yes"]);
+    let forgotten = nodes.remove(keeper);
+    wait_for_peers(&forgotten, 0, 0);
+    wait_for_keepers(&nodes, "large", 2);
+    wait_for_same(&nodes[10..13], "large", &large);
+
+    fs::remove_file(nodes[3].at("secret")).expect("removed");
+    nodes[3].wait_committed();
+    nodes[3].cli(&["purge", "--volume", "cell", "secret", "--yes"]);
+    let list = || nodes[9].cli(&["purge", "--json"]);
+    let is_done = || {
+        let report: PurgeReport = serde_json::from_str(&list()).expect("JSON");
+        let states = report.purges.iter().flat_map(|it| &it.nodes);
+        states.filter(|it| it.state == "done").count() == nodes.len()
+    };
+    wait_until(2 * SOON, is_done, list);
+}
