@@ -51,6 +51,22 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     let answer = fetch_route(&nodes[7], route, &["-H", &header]);
     assert_eq!(answer, (200, "a password".to_owned()));
 
+    // These commits are too large to travel with their announcements.
+    let medium = fresh_noise(200 << 10);
+    nodes[20].write("medium", &medium);
+    wait_for_same(&nodes, "medium", &medium);
+    nodes[1].cli(&["volume", "create", "few", "--nodes", "n2,n12,n22,n32"]);
+    let (header, body) = (url_token_header(&nodes[1], &["--write"]), lab.path("body"));
+    fs::write(&body, &medium).expect("written");
+    let upload = ["-H", &header, "-T", body.to_str().expect("UTF-8")];
+    assert_eq!(
+        fetch_route(&nodes[1], "/v1/files/few/medium", &upload).0,
+        201
+    );
+    let view_of = |index: usize| nodes[index].volume("few").view;
+    let have_it = || [11, 21, 31].iter().all(|it| view_of(*it) == view_of(1));
+    wait_until(SOON, have_it, || nodes[11].log());
+
     nodes[0].cli(&["replicas", "2"]);
     let large = fresh_noise(5 << 20);
     nodes[0].write("large", &large);

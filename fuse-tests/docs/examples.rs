@@ -312,6 +312,14 @@ fn copies_examples_run() {
 
 #[needs::fuse]
 #[test]
+fn volume_examples_run() {
+    let script = runnable_blocks(&read_page("volumes.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["/photos.git"]);
+}
+
+#[needs::fuse]
+#[test]
 fn token_examples_run() {
     let script = runnable_blocks(&read_page("tokens.md")).concat();
     let output = ExampleMachine::new("desktop").run(&script);

@@ -11,7 +11,7 @@ use lru::LruCache;
 
 use super::HeadAnnouncement;
 use super::cover::{CoverSchedule, OrphanedHeads};
-use super::volume_heads::VolumeReplicationState;
+use super::volume_heads::{FetchSources, VolumeReplicationState};
 use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
 use crate::base::limit::INLINE_PACK_BYTES_MAX;
 
@@ -37,6 +37,16 @@ pub trait MembershipOracle {
 
     /// Returns whether the announcement has the author's valid signature.
     fn is_signed(&self, head: &HeadAnnouncement) -> bool;
+
+    /// Returns the connected members for which a fetch must first make a link.
+    fn list_unlinked(&self) -> BTreeSet<NodeId> {
+        BTreeSet::new()
+    }
+
+    /// Returns whether only some members store a volume.
+    fn is_restricted(&self, _volume: &VolumeName) -> bool {
+        false
+    }
 }
 
 /// The heads and per-branch positions of a volume's view.
@@ -286,7 +296,7 @@ impl ReplicationMachine {
             }
             ReplicationEvent::Tick => {}
         }
-        self.plan_fetches(now, &mut out);
+        self.plan_fetches(cell, now, &mut out);
         out
     }
 
@@ -390,14 +400,26 @@ impl ReplicationMachine {
     }
 
     /// Cancels dead fetches, and starts a fetch for every idle volume with wanted heads.
-    fn plan_fetches(&mut self, now: u64, out: &mut Vec<ReplicationEffect>) {
+    fn plan_fetches(
+        &mut self,
+        cell: &dyn MembershipOracle,
+        now: u64,
+        out: &mut Vec<ReplicationEffect>,
+    ) {
         for (name, volume) in &mut self.volumes {
             if volume.cancel_dead_fetch(&self.connected, now) {
                 out.push(ReplicationEffect::CancelFetch(name.clone()));
             }
             let (fetch, random) = (self.last_fetch + 1, next_random(&mut self.rng_state));
-            let Some((from, heads)) = volume.start_fetch(fetch, &self.connected, now, random)
-            else {
+            if !volume.needs_fetch() {
+                continue;
+            }
+            let sources = FetchSources {
+                connected: &self.connected,
+                unlinked: cell.list_unlinked(),
+                is_restricted: cell.is_restricted(name),
+            };
+            let Some((from, heads)) = volume.start_fetch(fetch, &sources, now, random) else {
                 continue;
             };
             self.last_fetch = fetch;
@@ -437,153 +459,4 @@ fn is_authentic(cell: &dyn MembershipOracle, head: &HeadAnnouncement) -> bool {
 mod fetch_tests;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    struct TwoMemberCell;
-
-    impl MembershipOracle for TwoMemberCell {
-        fn me(&self) -> NodeId {
-            NodeId([1; 32])
-        }
-
-        fn is_member(&self, node: NodeId) -> bool {
-            node.0[0] <= 2
-        }
-
-        fn is_signed(&self, head: &HeadAnnouncement) -> bool {
-            head.signature == head.node.0
-        }
-    }
-
-    fn head(author: u8, seq: u64) -> HeadAnnouncement {
-        HeadAnnouncement {
-            volume: "cell".parse().unwrap(),
-            node: NodeId([author; 32]),
-            branch: BranchId(u64::from(author)),
-            seq,
-            id: Oid::from([author; 20]),
-            signature: vec![author; 32],
-        }
-    }
-
-    fn up(m: &mut ReplicationMachine, peers: &[u8]) {
-        for p in peers {
-            m.handle(ReplicationEvent::Up(NodeId([*p; 32])), &TwoMemberCell, 0);
-        }
-    }
-
-    fn gossiped(m: &mut ReplicationMachine, from: u8, head: HeadAnnouncement) {
-        let (from, heads) = (NodeId([from; 32]), vec![head]);
-        m.handle(
-            ReplicationEvent::Gossiped { from, heads },
-            &TwoMemberCell,
-            0,
-        );
-    }
-
-    fn check_heads(m: &mut ReplicationMachine, now: u64) -> Vec<ReplicationEffect> {
-        let shown = vec![VolumeFrontier {
-            volume: "cell".parse().unwrap(),
-            seen: vec![(BranchId(1), 1)],
-            heads: vec![(NodeId([1; 32]), head(1, 1).id)],
-        }];
-        let event = ReplicationEvent::CheckHeads { shown, rank: 0 };
-        let mut effects = m.handle(event, &TwoMemberCell, now);
-        // Any event also drives the fetches, which have tests of their own.
-        effects.retain(|e| {
-            !matches!(
-                e,
-                ReplicationEffect::Fetch { .. } | ReplicationEffect::CancelFetch(_)
-            )
-        });
-        effects
-    }
-
-    #[test]
-    fn unconfirmed_head_is_reannounced() {
-        let again = vec![ReplicationEffect::Announce {
-            head: head(1, 1),
-            pack: None,
-        }];
-        for peers in [&[2_u8][..], &[2, 3], &[2, 3, 4], &[2, 3, 4, 5, 6]] {
-            let mut m = ReplicationMachine::new(1);
-            up(&mut m, peers);
-            m.handle(
-                ReplicationEvent::Committed(head(1, 1), None),
-                &TwoMemberCell,
-                0,
-            );
-            assert_eq!(check_heads(&mut m, 0), vec![]);
-            assert_eq!(check_heads(&mut m, REPEAT_MS - 1), vec![]);
-            assert_eq!(check_heads(&mut m, REPEAT_MS), again);
-            assert_eq!(check_heads(&mut m, 3 * REPEAT_MS - 1), vec![]);
-            assert_eq!(check_heads(&mut m, 3 * REPEAT_MS), again);
-            let mut other = head(2, 1);
-            other.id = head(1, 1).id;
-            let mut now = 10_000_000;
-            for p in peers.iter().take(CONFIRMATIONS) {
-                assert_eq!(check_heads(&mut m, now), again, "{p} of {peers:?}");
-                now += REPEAT_MS_MAX;
-                gossiped(&mut m, *p, head(1, 1));
-                gossiped(&mut m, *p, head(1, 1));
-                gossiped(&mut m, 7, other.clone());
-            }
-            assert_eq!(check_heads(&mut m, now), vec![], "{peers:?}");
-        }
-    }
-
-    #[test]
-    fn isolated_node_does_not_reannounce() {
-        let mut m = ReplicationMachine::new(1);
-        m.handle(
-            ReplicationEvent::Committed(head(1, 1), None),
-            &TwoMemberCell,
-            0,
-        );
-        assert_eq!(check_heads(&mut m, 0), vec![]);
-        assert_eq!(check_heads(&mut m, 9 * REPEAT_MS), vec![]);
-        up(&mut m, &[2]);
-        assert_eq!(check_heads(&mut m, 10 * REPEAT_MS).len(), 1);
-    }
-
-    #[test]
-    fn announcement_without_a_member_signature_is_ignored() {
-        let mut m = ReplicationMachine::new(1);
-        let volume: VolumeName = "cell".parse().unwrap();
-        let mut forged = head(2, 1);
-        forged.signature = vec![1; 32];
-        for head in [forged, head(3, 1)] {
-            let (from, pack) = (NodeId([2; 32]), Some(vec![0; 9]));
-            m.handle(
-                ReplicationEvent::Announced {
-                    from,
-                    head: head.clone(),
-                    pack,
-                },
-                &TwoMemberCell,
-                0,
-            );
-            m.handle(
-                ReplicationEvent::Gossiped {
-                    from,
-                    heads: vec![head],
-                },
-                &TwoMemberCell,
-                0,
-            );
-        }
-        assert_eq!((m.behind(&volume), m.inline_packs.len()), (0, 0));
-        let (from, head) = (NodeId([2; 32]), head(2, 1));
-        m.handle(
-            ReplicationEvent::Announced {
-                from,
-                head,
-                pack: None,
-            },
-            &TwoMemberCell,
-            0,
-        );
-        assert_eq!(m.behind(&volume), 1);
-    }
-}
+mod tests;

@@ -16,6 +16,8 @@ const RETRY_MS_MAX: u64 = 5_000;
 pub(super) const SILENT_MS_MAX: u64 = timeouts::TRANSFER.as_secs() * 1000;
 /// Backoff after a silent fetch. Long, because a second silent fetch would stall the volume again.
 const SILENT_PAUSE_MS: u64 = 60_000;
+/// In a large cell, the pause after a failed fetch before a peer is asked that has reported no wanted head.
+const BLIND_PAUSE_MS: u64 = 250;
 /// Maximum number of wanted heads per branch. The latest head suffices for an honest author, but a
 /// nonexistent head must not hide real heads.
 pub(super) const WANTED_OF_BRANCH_MAX: usize = 4;
@@ -44,7 +46,17 @@ pub(super) struct VolumeReplicationState {
     fetch: Option<RunningFetch>,
     /// Recently failed peers, with the consecutive failures and the retry time.
     failed: BTreeMap<NodeId, (u32, u64)>,
+    last_failure: Option<u64>,
     gossiped: Vec<HeadAnnouncement>,
+}
+
+/// The peers from which a volume could be fetched.
+pub(super) struct FetchSources<'a> {
+    pub(super) connected: &'a BTreeSet<NodeId>,
+    /// The connected peers that would need a dial. Only a large cell has any.
+    pub(super) unlinked: BTreeSet<NodeId>,
+    /// Whether only some members store the volume, so that it cannot spread along the links.
+    pub(super) is_restricted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -77,6 +89,7 @@ impl VolumeReplicationState {
         let (n, _) = self.failed.get(&peer).copied().unwrap_or_default();
         let pause = (RETRY_MS << n.min(10)).min(RETRY_MS_MAX).max(at_least);
         self.failed.insert(peer, (n + 1, now + pause));
+        self.last_failure = Some(now);
     }
 
     /// Returns the number of branches with announced but unfetched heads.
@@ -214,18 +227,20 @@ impl VolumeReplicationState {
         true
     }
 
-    /// Starts a fetch if heads are wanted and no fetch runs. Returns the peer and the heads.
+    /// Returns whether heads are wanted and no fetch runs.
+    pub(super) fn needs_fetch(&self) -> bool {
+        self.fetch.is_none() && !self.wanted.is_empty()
+    }
+
+    /// Starts the fetch that the volume needs, if a peer is ready. Returns the peer and the heads.
     pub(super) fn start_fetch(
         &mut self,
         number: u64,
-        up: &BTreeSet<NodeId>,
+        sources: &FetchSources<'_>,
         now: u64,
         random: usize,
     ) -> Option<(NodeId, Vec<HeadAnnouncement>)> {
-        if self.fetch.is_some() {
-            return None;
-        }
-        let peer = choose_peer(self, up, now, random)?;
+        let peer = choose_peer(self, sources, now, random)?;
         self.fetch = Some(RunningFetch {
             number,
             peer,
@@ -242,13 +257,19 @@ impl VolumeReplicationState {
 /// authored or reported. Breaks ties randomly.
 fn choose_peer(
     v: &VolumeReplicationState,
-    up: &BTreeSet<NodeId>,
+    sources: &FetchSources<'_>,
     now: u64,
     roll: usize,
 ) -> Option<NodeId> {
-    if v.wanted.is_empty() {
-        return None;
-    }
+    let has_told =
+        |p: &NodeId| (v.wanted_heads()).any(|w| w.head.node == *p || w.reported_by.contains(p));
+    let may_guess =
+        sources.unlinked.is_empty() || v.last_failure.is_none_or(|at| at + BLIND_PAUSE_MS <= now);
+    // All members of a large cell would dial the author at once, so commits go from neighbour to neighbour.
+    let may_ask = |p: &&NodeId| match sources.unlinked.contains(p) {
+        true => sources.is_restricted && has_told(p),
+        false => may_guess || has_told(p),
+    };
     let rested = |p: &&NodeId| v.failed.get(p).is_none_or(|(_, at)| *at <= now);
     let score = |p: &NodeId| {
         let tellers = v.wanted_heads().filter(|w| w.reported_by.contains(p));
@@ -257,7 +278,7 @@ fn choose_peer(
         let failed = v.failed.get(p).map_or(0, |(n, _)| *n);
         (std::cmp::Reverse(failed), authored + tellers.count())
     };
-    let rested = up.iter().filter(rested);
+    let rested = sources.connected.iter().filter(may_ask).filter(rested);
     let best = rested.clone().map(score).max()?;
     let equals: Vec<&NodeId> = rested.filter(|p| score(p) == best).collect();
     Some(*equals[roll % equals.len()])

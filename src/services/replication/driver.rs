@@ -3,7 +3,7 @@
 //! After a panic a new machine learns the heads again from the volumes and the gossip. Tasks: one, and
 //! one for each fetch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use crate::network::replicator::HeadAnnouncement;
 use crate::network::replicator::machine::{
     MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
 };
+use crate::services::roles::RoleService;
 use crate::volume::view::{HeadInfo, View};
 
 /// Interval for checking retry timers.
@@ -68,7 +69,7 @@ fn frontier(volume: VolumeName, view: &View) -> VolumeFrontier {
 }
 
 /// Membership and signature checks for the replicator.
-struct PeerMembership<'a>(&'a PeerNetwork);
+struct PeerMembership<'a>(&'a PeerNetwork, &'a RoleService);
 
 impl MembershipOracle for PeerMembership<'_> {
     fn me(&self) -> NodeId {
@@ -82,6 +83,14 @@ impl MembershipOracle for PeerMembership<'_> {
     fn is_signed(&self, head: &HeadAnnouncement) -> bool {
         let signature = <[u8; 64]>::try_from(head.signature.as_slice());
         signature.is_ok_and(|s| verify(head.node, &head.signed_bytes(&self.0.cell()), &s))
+    }
+
+    fn list_unlinked(&self) -> BTreeSet<NodeId> {
+        self.0.list_on_demand()
+    }
+
+    fn is_restricted(&self, volume: &VolumeName) -> bool {
+        self.1.volume_hosts(volume).is_some()
     }
 }
 
@@ -193,7 +202,10 @@ impl ReplicationDriver<'_> {
             return;
         };
         let now = self.now();
-        for effect in self.machine.handle(event, &PeerMembership(p), now) {
+        for effect in self
+            .machine
+            .handle(event, &PeerMembership(p, &self.service.roles), now)
+        {
             self.execute(p, effect);
         }
     }
