@@ -147,7 +147,7 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
             false => yellow("no address is known", "name one: cellfs serve --join HOST"),
         };
     };
-    let port = peer.port.unwrap_or(addr.port());
+    let port = peer.port.unwrap_or_else(|| addr.port());
     match peer.path.as_deref() {
         Some("forwarded") => Finding {
             fix: Some(
