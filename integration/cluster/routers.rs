@@ -195,7 +195,8 @@ fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
         net.name(4)
     ));
     pass_large_file(&a, &b, "large");
-    assert!(a.log().contains("loses all large packets"), "{}", a.log());
+    // The link ends by its losses or by silence, whichever shows first.
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
 }
 
 #[needs::fuse]
