@@ -27,7 +27,6 @@ use iroh::endpoint::{
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
 
 use self::path_choice::DirectPathSelector;
-use super::black_hole::PathLosses;
 use super::congestion::TolerantCubicFactory;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
@@ -535,19 +534,6 @@ impl QuicConnection {
         let stats = paths.iter().find(|it| it.is_selected())?.stats();
         let micros = u64::try_from(stats.rtt.as_micros()).ok()?;
         stats.cwnd.saturating_mul(1_000_000).checked_div(micros)
-    }
-
-    /// Returns the bytes that the UDP path in use has sent and lost.
-    pub(super) fn count_udp_losses(&self) -> Option<PathLosses> {
-        let paths = self.0.paths();
-        let stats = paths
-            .iter()
-            .find(|it| it.is_selected() && it.is_ip())?
-            .stats();
-        Some(PathLosses {
-            sent: stats.sent_bytes,
-            lost: stats.lost_bytes,
-        })
     }
 
     /// Returns the time that the peer has to prove its membership, or to ask for one.
