@@ -8,6 +8,7 @@ use super::*;
 use crate::gossip::transport::tls::TlsIdentity;
 use crate::network::peers::bulk_connections::{ALPN_BULK, SERVED_MAX};
 use crate::network::peers::key::random;
+use crate::network::peers::transport::CloseReason;
 
 /// Restarts the node until its port number is also free for TCP.
 async fn with_tcp(mut node: PeerTestNode) -> PeerTestNode {
@@ -21,8 +22,23 @@ async fn with_tcp(mut node: PeerTestNode) -> PeerTestNode {
 async fn two() -> (PeerTestNode, PeerTestNode) {
     let a = with_tcp(PeerTestNode::found("a").await).await;
     let b = with_tcp(PeerTestNode::join("b", &a.ticket(1).await).await).await;
-    until("link", || a.has_link(&b) && b.has_link(&a)).await;
+    until_linked_for_good(&a, &b).await;
     (a, b)
+}
+
+/// Waits for the link that the smaller id has dialled. Both nodes dial, and that link would replace
+/// the other one in the middle of a request.
+async fn until_linked_for_good(a: &PeerTestNode, b: &PeerTestNode) {
+    let is_final = |from: &PeerTestNode, to: &PeerTestNode| {
+        from.peers.core.link(to.id()).is_some_and(|link| {
+            let is_final = link.conn.is_dialler() == (from.id() < to.id());
+            if !is_final {
+                link.conn.close(CloseReason::Duplicate);
+            }
+            is_final
+        })
+    };
+    until("link", || is_final(a, b) && is_final(b, a)).await;
 }
 
 /// Opens a request on a bulk connection.
@@ -140,10 +156,10 @@ async fn bulk_connections_close_with_the_link() {
         let read = within(recv.read_to_end(&mut Vec::new())).await;
         assert!(read.expect("at once").is_err());
         // Bulk connections do not bypass a block.
-        until("cut", || !from.has_link(to)).await;
+        until("cut", || !a.has_link(&b) && !b.has_link(&a)).await;
         assert!(from.peers.open_bulk_stream(to.id(), false).await.is_none());
         a.peers.set_blocked(b.id(), false);
-        until("mended", || a.has_link(&b) && b.has_link(&a)).await;
+        until_linked_for_good(&a, &b).await;
     }
     let (mut send, mut recv) = open_bulk(&b, &a).await;
     send.write_all(&[1; 300_000]).await.unwrap();
