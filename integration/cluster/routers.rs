@@ -186,6 +186,22 @@ fn laptops_punch_holes_fall_back_and_outlast_the_server() {
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
+fn laptops_give_up_a_direct_path_that_starts_to_lose_large_packets() {
+    let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Plain; 2]));
+    let [_server, a, b] = start_homes(&net, &lab, &[]);
+    wait_for_path(&a, "n3", |path| path == "direct");
+    sh(&format!(
+        "ip netns exec {} nft 'insert rule ip home pass ip daddr 11.18.3.2 meta length > 1000 drop'",
+        net.name(4)
+    ));
+    pass_large_file(&a, &b, "large");
+    // The link ends by its losses or by silence, whichever shows first.
+    wait_for_path(&a, "n3", |path| path == "forwarded n1");
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
 fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
     let (lab, net) = (TestCluster::new(), build_homes([RouterKind::Strict; 2]));
     let [server, a, b] = start_homes(&net, &lab, &[]);

@@ -15,6 +15,7 @@
 
 mod admit;
 mod announce;
+mod black_hole;
 mod bulk_connections;
 mod bulk_dial;
 mod bulk_serve;
@@ -166,6 +167,7 @@ impl PeerNetwork {
             dial::keep_dialling(core, Arc::clone(&diallers))
         });
         core.spawn_job("peer-accept", dial::accept);
+        core.spawn_job("peer-paths", dial::end_narrow_links);
         core.spawn_job("peer-routes", forwarding::send_own_packets);
         core.spawn_job("peer-forward", forwarding::forward_datagrams);
         core.spawn_job("peer-housekeeping", members::run_housekeeping);

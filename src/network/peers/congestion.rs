@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use noq_proto::RttEstimator;
 use noq_proto::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
+use tokio::sync::Notify;
+
+use super::black_hole::BlackHoleDetector;
 
 /// The initial congestion window: 32 packets, as in browsers. With the default of 10, the first
 /// chunk of a large file takes up to two more round trips.
@@ -65,8 +68,11 @@ impl CongestionSigns {
 }
 
 /// Makes a [`TolerantCubic`] for each path.
-#[derive(Debug)]
-pub(super) struct TolerantCubicFactory;
+#[derive(Debug, Default)]
+pub(super) struct TolerantCubicFactory {
+    /// Notified when a path turns out to be a [black hole](super::black_hole).
+    pub(super) black_holes: Notify,
+}
 
 impl ControllerFactory for TolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
@@ -74,8 +80,16 @@ impl ControllerFactory for TolerantCubicFactory {
             cubic: start_cubic(FIRST_WINDOW_BYTES, now, current_mtu),
             signs: CongestionSigns::default(),
             mtu: current_mtu,
+            detector: BlackHoleDetector::default(),
+            factory: self,
         })
     }
+}
+
+/// Returns whether the path of a controller carries only small packets.
+pub(super) fn is_black_hole(controller: Box<dyn Controller>) -> bool {
+    let own = controller.into_any().downcast::<TolerantCubic>();
+    own.is_ok_and(|it| it.detector.is_black_hole())
 }
 
 /// Returns Cubic in slow start.
@@ -90,6 +104,8 @@ struct TolerantCubic {
     cubic: Box<dyn Controller>,
     signs: CongestionSigns,
     mtu: u16,
+    detector: BlackHoleDetector,
+    factory: Arc<TolerantCubicFactory>,
 }
 
 impl Controller for TolerantCubic {
@@ -108,6 +124,7 @@ impl Controller for TolerantCubic {
         rtt: &RttEstimator,
     ) {
         self.signs.count_packet(false);
+        self.detector.note_acknowledged(bytes, rtt.get());
         let window = self.cubic.window();
         if self.signs.note_round_trip(rtt.get(), rtt.min(), window) {
             // The window has shrunk for no reason, and would take minutes to grow back.
@@ -122,6 +139,10 @@ impl Controller for TolerantCubic {
     }
 
     fn on_packet_sent(&mut self, now: Instant, bytes: u16, number: u64) {
+        self.detector.note_sent(now, bytes, self.mtu);
+        if self.detector.is_black_hole() {
+            self.factory.black_holes.notify_one();
+        }
         self.cubic.on_packet_sent(now, bytes, number);
     }
 
@@ -187,8 +208,11 @@ impl Controller for TolerantCubic {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        let cubic = self.cubic.clone_box();
-        Box::new(Self { cubic, ..*self })
+        Box::new(Self {
+            cubic: self.cubic.clone_box(),
+            factory: Arc::clone(&self.factory),
+            ..*self
+        })
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -142,6 +142,17 @@ async fn run_link(
     }
 }
 
+/// Ends each link whose path carries only small packets, so that the next dial finds another path.
+pub(crate) async fn end_narrow_links(core: Arc<PeerContext>) {
+    while (core.until_stopped(core.transport.await_black_hole()).await).is_some() {
+        for link in core.links().iter().filter(|it| it.conn.is_in_black_hole()) {
+            tracing::warn!(peer = ?link.node, "the path loses all large packets; trying another");
+            link.conn.close(CloseReason::Done);
+        }
+        jobs::note_run();
+    }
+}
+
 /// Dials a member once at addresses that the user gave, independently of its dialler.
 ///
 /// The addresses may be outdated, so they enter the address book only after the handshake.

@@ -27,7 +27,7 @@ use iroh::endpoint::{
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
 
 use self::path_choice::DirectPathSelector;
-use super::congestion::TolerantCubicFactory;
+use super::congestion::{self, TolerantCubicFactory};
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
 use super::route::HopId;
@@ -143,12 +143,13 @@ impl From<ConnectingError> for DialError {
 /// Builds the QUIC settings for one end of a connection. After the handshake, the shorter `idle_max`
 /// of the two ends applies.
 fn quic_config(
+    controllers: &Arc<TolerantCubicFactory>,
     keep_alive: Duration,
     idle_max: Duration,
     initial_rtt: Duration,
 ) -> QuicTransportConfig {
     QuicTransportConfig::builder()
-        .congestion_controller_factory(Arc::new(TolerantCubicFactory))
+        .congestion_controller_factory(controllers.clone())
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(UNTRUSTED_WINDOW_BYTES))
@@ -164,16 +165,6 @@ fn quic_config(
         .build()
 }
 
-/// Returns the settings of a dial that waits for `limit`.
-fn dial_options(limit: Duration) -> ConnectOptions {
-    let config = quic_config(
-        DIALLER_KEEP_ALIVE,
-        limit.max(timeouts::CONNECTION),
-        FIRST_RTT,
-    );
-    ConnectOptions::new().with_transport_config(config)
-}
-
 /// The node's QUIC endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct QuicTransport {
@@ -181,6 +172,7 @@ pub(crate) struct QuicTransport {
     listen: SocketAddr,
     tunnels: Arc<TunnelHub>,
     proxy: Option<TcpProxy>,
+    controllers: Arc<TolerantCubicFactory>,
     /// Whether a handshake has had a long initial round trip; see [`probe_pace`].
     may_close_slowly: Arc<AtomicBool>,
     /// The addresses beyond a router that iroh has been given.
@@ -192,6 +184,7 @@ impl QuicTransport {
     pub(crate) async fn bind(key: &NodeKey, listen: SocketAddr) -> Result<Self, PeersError> {
         let failed = |why: String| PeersError::Bind { addr: listen, why };
         let tunnels = Arc::new(TunnelHub::new(key).map_err(|e| failed(e.to_string()))?);
+        let controllers = Arc::default();
         let mut builder = Endpoint::builder(presets::Minimal)
             .add_custom_transport(tunnels.clone())
             .path_selector(Arc::new(DirectPathSelector))
@@ -200,7 +193,12 @@ impl QuicTransport {
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
             .alpns(vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()])
-            .transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION, FIRST_RTT))
+            .transport_config(quic_config(
+                &controllers,
+                KEEP_ALIVE,
+                timeouts::CONNECTION,
+                FIRST_RTT,
+            ))
             .clear_ip_transports()
             .bind_addr(listen)
             .map_err(|e| failed(e.to_string()))?;
@@ -221,6 +219,7 @@ impl QuicTransport {
             listen,
             tunnels,
             proxy: None,
+            controllers,
             may_close_slowly: Arc::default(),
             public_addrs: Arc::default(),
         })
@@ -229,6 +228,18 @@ impl QuicTransport {
     /// Makes tunnels try a proxy beside the direct way.
     pub(super) fn with_proxy(self, proxy: Option<TcpProxy>) -> Self {
         Self { proxy, ..self }
+    }
+
+    /// Returns the settings of a dial that waits for `limit`.
+    fn dial_options(&self, limit: Duration) -> ConnectOptions {
+        let idle_max = limit.max(timeouts::CONNECTION);
+        let config = quic_config(&self.controllers, DIALLER_KEEP_ALIVE, idle_max, FIRST_RTT);
+        ConnectOptions::new().with_transport_config(config)
+    }
+
+    /// Waits until a path of some connection turns out to carry only small packets.
+    pub(super) async fn await_black_hole(&self) {
+        self.controllers.black_holes.notified().await;
     }
 
     pub(super) fn tunnels(&self) -> &TunnelHub {
@@ -277,8 +288,13 @@ impl QuicTransport {
         limit: Duration,
     ) -> Result<QuicConnection, DialError> {
         let addr = TransportAddr::Custom(tunnel::forwarded_addr(HopId::of(node)));
-        self.handshake(node, vec![addr], (ALPN_PEER, dial_options(limit)), limit)
-            .await
+        self.handshake(
+            node,
+            vec![addr],
+            (ALPN_PEER, self.dial_options(limit)),
+            limit,
+        )
+        .await
     }
 
     /// Connects to a node at these addresses: by UDP, or else through a tunnel on TCP.
@@ -307,7 +323,12 @@ impl QuicTransport {
         initial_rtt: Duration,
     ) -> QuicConnection {
         self.may_close_slowly.store(true, Ordering::Relaxed);
-        let config = quic_config(DIALLER_KEEP_ALIVE, timeouts::CONNECTION, initial_rtt);
+        let config = quic_config(
+            &self.controllers,
+            DIALLER_KEEP_ALIVE,
+            timeouts::CONNECTION,
+            initial_rtt,
+        );
         let options = ConnectOptions::new()
             .with_transport_config(config)
             .with_additional_alpns(vec![probe_pace::encode_alpn(initial_rtt)]);
@@ -328,7 +349,7 @@ impl QuicTransport {
         alpn: &[u8],
         limit: Duration,
     ) -> Result<QuicConnection, DialError> {
-        let connect = |addrs| self.handshake(node, addrs, (alpn, dial_options(limit)), limit);
+        let connect = |addrs| self.handshake(node, addrs, (alpn, self.dial_options(limit)), limit);
         let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
         let own_port = self.local_addr().port();
         let tunnel = async {
@@ -444,7 +465,12 @@ impl IncomingConnection {
             None => self.0.accept(),
             Some(initial_rtt) => {
                 self.1.may_close_slowly.store(true, Ordering::Relaxed);
-                let quic = quic_config(KEEP_ALIVE, timeouts::CONNECTION, initial_rtt);
+                let quic = quic_config(
+                    &self.1.controllers,
+                    KEEP_ALIVE,
+                    timeouts::CONNECTION,
+                    initial_rtt,
+                );
                 let (endpoint, alpns) = (&self.1.endpoint, vec![ALPN_PEER.to_vec()]);
                 let config = endpoint
                     .create_server_config_builder(alpns)
@@ -534,6 +560,14 @@ impl QuicConnection {
         let stats = paths.iter().find(|it| it.is_selected())?.stats();
         let micros = u64::try_from(stats.rtt.as_micros()).ok()?;
         stats.cwnd.saturating_mul(1_000_000).checked_div(micros)
+    }
+
+    /// Returns whether the UDP path in use carries only small packets.
+    pub(super) fn is_in_black_hole(&self) -> bool {
+        let paths = self.0.paths();
+        let path = paths.iter().find(|it| it.is_selected() && it.is_ip());
+        (path.and_then(|it| self.0.congestion_state(it.id())))
+            .is_some_and(congestion::is_black_hole)
     }
 
     /// Returns the time that the peer has to prove its membership, or to ask for one.
