@@ -28,10 +28,33 @@ pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
     format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
+/// Joins names as in `a, b and c`. Of a long list, it names the first three.
+#[must_use]
+pub fn format_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut names: Vec<String> = names.into_iter().map(|it| it.as_ref().to_owned()).collect();
+    if let others @ 2.. = names.len().saturating_sub(3) {
+        names.truncate(3);
+        names.push(format!("{others} others"));
+    }
+    match names.pop() {
+        Some(last) if !names.is_empty() => format!("{} and {last}", names.join(", ")),
+        only => only.unwrap_or_default(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::size;
+
+    #[test]
+    fn long_lists_of_names_are_cut() {
+        let lists = ["", "a", "a b", "a b c d", "a b c d e"];
+        assert_eq!(
+            lists.map(|it| format_names(it.split_whitespace())),
+            ["", "a", "a and b", "a, b, c and d", "a, b, c and 2 others"]
+        );
+    }
 
     #[test]
     fn printed_sizes_can_be_typed_back() {

@@ -7,6 +7,7 @@ pub mod commands;
 mod metrics;
 pub mod reports;
 mod status;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 mod traffic;

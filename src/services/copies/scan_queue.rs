@@ -1,6 +1,7 @@
 //! The volumes whose large files wait for a scan. Threads: any.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
@@ -12,6 +13,8 @@ use crate::base::sync::lock;
 #[derive(Debug, Default)]
 pub(crate) struct ScanQueue {
     volumes: Mutex<BTreeSet<VolumeName>>,
+    /// Whether the scan of a volume that has left the queue still runs.
+    is_scanning: AtomicBool,
     pub(super) requested: Notify,
     /// Held for the duration of a scan.
     pub(super) scan_lock: Mutex<()>,
@@ -29,7 +32,16 @@ impl ScanQueue {
         lock(&self.scan_lock)
     }
 
+    /// Returns whether a scan may yet find large files to download.
+    pub(crate) fn is_busy(&self) -> bool {
+        let volumes = lock(&self.volumes);
+        !volumes.is_empty() || self.is_scanning.load(Ordering::Relaxed)
+    }
+
     pub(super) fn next(&self) -> Option<VolumeName> {
-        lock(&self.volumes).pop_first()
+        let mut volumes = lock(&self.volumes);
+        self.is_scanning
+            .store(!volumes.is_empty(), Ordering::Relaxed);
+        volumes.pop_first()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::HealthService;
-use super::reports::{HealthReport, NodeStatus, TrafficReport};
+use super::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
 use crate::base::rate_limits::RateLimits;
 use crate::control::command;
 use crate::control::table::CommandTable;
@@ -30,6 +30,11 @@ command!(TrafficCommand, "traffic" => TrafficReport);
 pub struct StatusCommand;
 command!(StatusCommand, "status" => NodeStatus);
 
+/// Asks the connected members what they lack, and sums up the state of the cell.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SummaryCommand;
+command!(SummaryCommand, "summary" => StatusSummary);
+
 /// Judges the node's health.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HealthCommand;
@@ -42,6 +47,9 @@ impl HealthService {
             self,
             |this, HealthCommand| async move { this.health().await },
         );
+        table.add(self, |this, SummaryCommand| async move {
+            this.summarize().await
+        });
         table.add(self, |this, command| async move {
             this.control_traffic(command).await
         });

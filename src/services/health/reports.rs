@@ -139,6 +139,17 @@ pub struct HeadStatus {
     pub content: String,
 }
 
+/// The first line of `cellfs status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusSummary {
+    /// Such as `Up to date on 3 of 3 nodes`, without a full stop.
+    pub sentence: String,
+    /// Whether no transfer runs, and another node has all changes or the cell has no other node.
+    pub is_settled: bool,
+    /// The conflicts in all volumes.
+    pub conflicts: u64,
+}
+
 /// The health of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthReport {

@@ -99,7 +99,9 @@ impl ReplicationService {
             },
         );
         table.serve(self, |this, _, BacklogRequest| async move {
-            io::Result::Ok(JsonText(own_backlog(&this)))
+            // The download of a new large file begins only with the scan.
+            let unscanned = this.scans.is_busy().then(Default::default);
+            io::Result::Ok(JsonText(own_backlog(&this).or(unscanned)))
         });
     }
 

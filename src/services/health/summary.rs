@@ -1,0 +1,219 @@
+//! Says in one sentence whether the cell is up to date, for `cellfs status` and the web page.
+//!
+//! Invariant: a member counts as up to date only while it is connected, has every commit of this node, and says that
+//! it waits for no content. The sentence is a pure function of two reports.
+
+use std::sync::Arc;
+
+use super::HealthService;
+use super::commands::TrafficCommand;
+use super::reports::{NodeStatus, StatusSummary, TrafficReport};
+use crate::base::clock;
+use crate::base::readable::{format_bytes, format_count, format_names, format_seconds};
+use crate::control::failure::CommandResult;
+use crate::fs::history_tip;
+use crate::services::blocking::Blocking;
+use crate::services::replication::reports::{Backlog, PeerStatus};
+use crate::services::volumes::commands::ref_conflicts;
+
+impl HealthService {
+    pub(super) async fn summarize(self: &Arc<Self>) -> CommandResult<StatusSummary> {
+        let traffic = self.control_traffic(TrafficCommand::Progress).await?;
+        self.blocking(move |this| {
+            let mut summary = summarize(&this.current_status(), &traffic, clock::now_ms() / 1000);
+            for volume in this.volumes.all() {
+                let history = this.volumes.history(&volume);
+                let files = history.conflicts(&history_tip(&volume.view()))?;
+                summary.conflicts += (files.len() + ref_conflicts(&volume)?.len()) as u64;
+            }
+            Ok(summary)
+        })
+        .await
+    }
+}
+
+/// Returns the summary without its conflicts. `now` is in seconds since 1970.
+pub(crate) fn summarize(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> StatusSummary {
+    let (sentence, is_settled) = match describe_work(status, traffic) {
+        Some(work) => (work, false),
+        None => describe_rest(status, traffic, now),
+    };
+    StatusSummary {
+        sentence,
+        is_settled,
+        conflicts: 0,
+    }
+}
+
+/// Describes what keeps the node from resting, the most urgent first.
+fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String> {
+    if let Some(volume) = status.volumes.iter().find(|it| it.journal != "ok") {
+        return Some(format!("Writes fail in volume {}", volume.name));
+    }
+    if traffic.paused {
+        return Some("Paused: changes stay on this node".to_owned());
+    }
+    let lacking = || traffic.sending.iter().filter(|it| !it.silent);
+    if lacking().next().is_some() {
+        let names = format_names(lacking().map(|it| &it.name));
+        let (amount, end) = describe_backlogs(&lacking().map(|it| &it.backlog).collect::<Vec<_>>());
+        return Some(format!("Sending {amount} to {names}{end}"));
+    }
+    if let Some(backlog) = &traffic.receiving {
+        let (amount, end) = describe_backlogs(&[backlog]);
+        let stuck = status.transfer.as_ref().and_then(|it| it.stuck.first());
+        return Some(match stuck.filter(|_| backlog.rate == 0) {
+            Some(why) => format!("Waiting for {amount}: {why}"),
+            None => format!("Receiving {amount}{end}"),
+        });
+    }
+    if status.volumes.iter().any(|it| it.behind > 0) {
+        return Some("Waiting for changes that no connected node has".to_owned());
+    }
+    let dirty: u64 = status.volumes.iter().map(|it| it.dirty).sum();
+    (dirty > 0).then(|| format!("Saving {}", format_count(dirty, "change", "changes")))
+}
+
+/// Returns the amount of some transfers, and a clause about their end.
+fn describe_backlogs(all: &[&Backlog]) -> (String, String) {
+    let bytes = (all.iter()).fold(0, |sum, it| it.bytes_left.saturating_add(sum));
+    let is_partial = (all.iter()).any(|it| it.more_may_follow || it.files_waiting > 0);
+    let amount = match (bytes, is_partial) {
+        (0, _) => "the latest changes".to_owned(),
+        (_, true) => format!("at least {}", format_bytes(bytes)),
+        (_, false) => format_bytes(bytes),
+    };
+    let seconds = |it: &&Backlog| Some(it.bytes_left.checked_div(it.rate)?.max(1));
+    let seconds: Option<Vec<u64>> = all.iter().map(seconds).collect();
+    let end = match seconds.and_then(|it| it.into_iter().max()) {
+        _ if all.iter().any(|it| it.stall.is_some()) => ", but the transfer has stalled".to_owned(),
+        Some(seconds) if bytes > 0 => {
+            let bound = if is_partial { "at least" } else { "about" };
+            format!(", {bound} {} left", format_seconds(seconds))
+        }
+        _ => String::new(),
+    };
+    (amount, end)
+}
+
+/// Describes a node without transfers. Also returns whether another node has all of its changes, or none is to.
+fn describe_rest(status: &NodeStatus, traffic: &TrafficReport, now: u64) -> (String, bool) {
+    let is_member = |it: &&PeerStatus| !matches!(it.state.as_str(), "left" | "forgotten");
+    let members: Vec<_> = status.peers.iter().filter(is_member).collect();
+    if members.is_empty() {
+        return (
+            "Up to date on this node, the only one of the cell".to_owned(),
+            true,
+        );
+    }
+    let is_current = |peer: &&PeerStatus| {
+        let is_silent = traffic.sending.iter().any(|it| it.name == peer.name);
+        peer.path.is_some() && peer.lag == Some(0) && !is_silent
+    };
+    let (current, others): (Vec<&PeerStatus>, Vec<_>) =
+        members.iter().partition(|it| is_current(it));
+    let (unsure, away): (Vec<&PeerStatus>, Vec<_>) =
+        others.iter().partition(|it| it.path.is_some());
+    let mut clauses = vec![match current.len() {
+        0 if members.iter().all(|it| it.lag > Some(0)) => {
+            "The latest changes are only on this node".to_owned()
+        }
+        0 => "No other node is known to be up to date".to_owned(),
+        count => format!("Up to date on {} of {} nodes", count + 1, members.len() + 1),
+    }];
+    if !unsure.is_empty() {
+        let names = format_names(unsure.iter().map(|it| &it.name));
+        clauses.push(format!("waiting for word from {names}"));
+    }
+    clauses.extend(match away.as_slice() {
+        [] => None,
+        [peer] => Some(match peer.last_seen.map(|it| now.saturating_sub(it)) {
+            Some(ago) => format!("{} was last seen {} ago", peer.name, format_seconds(ago)),
+            None => format!("{} is not connected", peer.name),
+        }),
+        many => Some(format_names(many.iter().map(|it| &it.name)) + " are not connected"),
+    });
+    (clauses.join("; "), !current.is_empty() && unsure.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::health::reports::MemberBacklog;
+
+    /// Takes a name, whether the member is connected, and its lag.
+    fn judge(peers: &[(&str, bool, Option<u64>)], traffic: &TrafficReport) -> (String, bool) {
+        let peer = |(name, is_connected, lag): &(&str, bool, _)| PeerStatus {
+            name: (*name).to_owned(),
+            path: is_connected.then(|| "direct".to_owned()),
+            last_seen: (!is_connected).then_some(0),
+            lag: *lag,
+            ..PeerStatus::default()
+        };
+        let status = NodeStatus {
+            peers: peers.iter().map(peer).collect(),
+            ..NodeStatus::default()
+        };
+        let summary = summarize(&status, traffic, 7200);
+        (summary.sentence, summary.is_settled)
+    }
+
+    #[test]
+    fn only_connected_members_without_a_lag_are_up_to_date() {
+        let (good, off) = (("server", true, Some(0)), ("laptop", false, Some(2)));
+        for (peers, sentence, is_settled) in [
+            (
+                &[][..],
+                "Up to date on this node, the only one of the cell",
+                true,
+            ),
+            (&[good], "Up to date on 2 of 2 nodes", true),
+            (
+                &[good, off],
+                "Up to date on 2 of 3 nodes; laptop was last seen 2 h ago",
+                true,
+            ),
+            (
+                &[off],
+                "The latest changes are only on this node; laptop was last seen 2 h ago",
+                false,
+            ),
+            (
+                &[("a", false, Some(0)), ("b", false, None)],
+                "No other node is known to be up to date; a and b are not connected",
+                false,
+            ),
+            (
+                &[good, ("new", true, None)],
+                "Up to date on 2 of 3 nodes; waiting for word from new",
+                false,
+            ),
+        ] {
+            let expected = (sentence.to_owned(), is_settled);
+            assert_eq!(judge(peers, &TrafficReport::default()), expected);
+        }
+    }
+
+    #[test]
+    fn transfers_and_silence_come_before_rest() {
+        let peers = [("laptop", true, Some(0))];
+        let mut traffic = TrafficReport::default();
+        traffic.sending.push(MemberBacklog {
+            name: "laptop".to_owned(),
+            silent: false,
+            backlog: Backlog {
+                bytes_left: 400 << 20,
+                rate: 3 << 20,
+                ..Backlog::default()
+            },
+        });
+        let expected = "Sending 400.0 MiB to laptop, about 2 min left";
+        assert_eq!(judge(&peers, &traffic), (expected.to_owned(), false));
+        traffic.sending[0].silent = true;
+        assert!(!judge(&peers, &traffic).1);
+        traffic.receiving = Some(Backlog::default());
+        assert_eq!(judge(&peers, &traffic).0, "Receiving the latest changes");
+        traffic.paused = true;
+        assert!(judge(&peers, &traffic).0.starts_with("Paused"));
+    }
+}
