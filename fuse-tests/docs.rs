@@ -1,7 +1,7 @@
 //! Checks the manual against the program.
 
 mod examples;
-mod reference;
+pub(crate) mod reference;
 
 use std::path::Path;
 

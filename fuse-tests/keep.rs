@@ -11,7 +11,7 @@ use crate::harness::copies::{
     LONG, copy_on_node, keepers, run_pin_command, wait_for_copy, wait_for_drop, wait_for_file,
     wait_for_same, where_file, where_report,
 };
-use crate::harness::{RunningNode, SOON, TestCluster, rounds, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, cellfs, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -294,4 +294,31 @@ fn concurrent_drops_leave_one_copy() {
         "{rounds} rounds: none went {}, one {}",
         outcomes[0], outcomes[1]
     );
+}
+
+#[needs::fuse]
+#[test]
+fn keep_and_name_outlast_a_start_without_them_until_a_file_sets_them() {
+    let lab = TestCluster::new();
+    let state = lab.path("state");
+    let start = |flags: &[&str]| {
+        let words = [&["serve", "--listen", "127.0.0.1:0"], flags].concat();
+        assert!(cellfs(&state, &words).status.success(), "{flags:?}");
+        lab.adopt(&state);
+        let tags = cellfs(&state, &["node", "tags", "--json"]).stdout;
+        let tags: serde_json::Value = serde_json::from_slice(&tags).expect("JSON");
+        assert!(cellfs(&state, &["node", "stop"]).status.success());
+        let name = tags["nodes"][0]["name"].clone();
+        (name == "attic", tags["nodes"][0]["keeps"].to_string())
+    };
+    let keeps = |which: &str| (true, format!("{which:?}"));
+    assert_eq!(start(&["--keep", "none", "--name", "attic"]), keeps("none"));
+    assert_eq!(start(&[]), keeps("none"));
+    let file = lab.path("cellfs.toml");
+    fs::write(&file, "keep = 'pinned'\ncopies = 2").expect("written");
+    assert_eq!(
+        start(&["--config", file.to_str().expect("text")]),
+        keeps("pinned")
+    );
+    assert_eq!(start(&[]), keeps("all"));
 }

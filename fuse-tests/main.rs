@@ -58,6 +58,7 @@ mod ssh;
 mod strace_order;
 mod sweep;
 mod system;
+mod texts;
 mod trouble;
 mod two_nodes;
 mod watching;

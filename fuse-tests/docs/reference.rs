@@ -22,15 +22,24 @@ fn section_entries<'a>(help: &'a str, heading: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// Returns the help of every command without subcommands.
-fn leaf_commands() -> BTreeMap<String, String> {
-    let mut leaves = BTreeMap::new();
-    let mut pending = vec!["cellfs".to_owned()];
+/// Returns the commands on the first help page: those in its groups, and those that it only names.
+fn top_commands() -> Vec<String> {
+    let page = help("cellfs");
+    let headings = page.lines().filter(|line| line.ends_with(':'));
+    let grouped = headings.flat_map(|heading| section_entries(&page, heading));
+    let named = page.lines().filter_map(|line| line.strip_prefix("Also: "));
+    let all = grouped.chain(named.flat_map(|list| list.split(", ")));
+    all.map(|name| format!("cellfs {name}")).collect()
+}
+
+/// Returns the help of every command that runs without a subcommand.
+pub(crate) fn leaf_commands() -> BTreeMap<String, String> {
+    let (mut leaves, mut pending) = (BTreeMap::new(), top_commands());
     while let Some(command) = pending.pop() {
         let text = help(&command);
         let children = section_entries(&text, "Commands:");
         pending.extend(children.iter().map(|child| format!("{command} {child}")));
-        if children.is_empty() {
+        if children.is_empty() || text.contains("\nArguments:") {
             leaves.insert(command, text);
         }
     }
@@ -102,7 +111,8 @@ fn cli_page_lists_every_command_and_flag() {
         let mut documented = flags_in(row[1]);
         let without_node = [
             "version",
-            "eval gossip",
+            "gossip eval",
+            "exit-codes",
             "completions",
             "manual-pages",
             "ssh authorized-keys",
@@ -122,7 +132,9 @@ fn cli_page_lists_every_exit_code() {
     let rows = table_rows(&page, "| Code | Meaning |");
     let documented: Vec<&str> = rows.iter().map(|row| row[0]).collect();
     assert!(!documented.is_empty(), "cli.md has no exit codes");
-    assert_eq!(documented, section_entries(&help("cellfs"), "Exit codes:"));
+    let listed = run(Command::new(program()).arg("exit-codes"));
+    let codes = listed.lines().filter_map(|line| line.split(' ').next());
+    assert_eq!(documented, codes.collect::<Vec<_>>());
 }
 
 #[test]

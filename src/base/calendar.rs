@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
-use jiff::tz::Offset;
+use jiff::tz::{Offset, TimeZone};
 
 /// Converts seconds since 1970. Commits can name any time, so years beyond 9999 are clamped.
 fn to_utc(seconds: i64) -> DateTime {
@@ -22,6 +22,30 @@ pub(super) fn first_day_of_month(day: u64) -> u64 {
 #[must_use]
 pub fn format_utc(seconds: i64) -> String {
     to_utc(seconds).strftime("%F %TZ").to_string()
+}
+
+/// Formats seconds since 1970 in the machine's time zone. The offset lets [`parse`] read the text back.
+#[must_use]
+pub fn format_local(seconds: i64) -> String {
+    format_in(seconds, &TimeZone::system())
+}
+
+fn format_in(seconds: i64, zone: &TimeZone) -> String {
+    let time = Timestamp::from_second(seconds).map(|it| it.to_zoned(zone.clone()));
+    match time {
+        Ok(time) if time.offset() != Offset::UTC && time.offset().seconds() % 60 == 0 => {
+            time.strftime("%F %T%:z").to_string()
+        }
+        _ => format_utc(seconds),
+    }
+}
+
+/// Returns whether a text is an absolute time that names no zone, and so means UTC.
+#[must_use]
+pub fn lacks_zone(text: &str) -> bool {
+    let text = text.trim();
+    parse_absolute(text).is_some()
+        && (text.len() == 10 || parse_absolute(&format!("{text}Z")).is_some())
 }
 
 /// Parses `n` leading digits. Returns the number and the remaining text.
@@ -86,6 +110,11 @@ fn parse_zone(text: &str) -> Option<i64> {
 /// Parses `10min`, `1h`, `30s`, `2d` or `3w`, with an optional `ago` suffix, into milliseconds.
 fn parse_relative(text: &str) -> Option<i64> {
     let text = text.trim().to_ascii_lowercase();
+    match text.as_str() {
+        "now" => return Some(0),
+        "yesterday" => return Some(86_400_000),
+        _ => {}
+    }
     // Hexadecimal digits are an abbreviated commit id, except for a short number of days.
     let is_hex = text.bytes().all(|b| b.is_ascii_hexdigit());
     let is_commit = is_hex && (text.len() > 7 || text.matches('d').count() > 1);
@@ -100,7 +129,7 @@ fn parse_relative(text: &str) -> Option<i64> {
 /// Parses a time and returns the first and last millisecond (since 1970) of the period.
 ///
 /// Accepts `2026-11-21`, `2026-11-21T10:00` with optional RFC 3339 seconds, fraction and zone, and
-/// times relative to `now` such as `10min` or `1h ago`. Returns `None` for invalid text.
+/// times relative to `now` such as `10min`, `1h ago` or `yesterday`. Returns `None` for invalid text.
 #[must_use]
 pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
     if let Some(span) = parse_relative(text) {
@@ -134,6 +163,20 @@ mod tests {
     }
 
     #[test]
+    fn local_times_name_their_zone_and_can_be_typed_back() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        for (seconds, text) in [
+            (1_795_255_200, "2026-11-21 11:00:00+01:00"),
+            (1_782_900_000, "2026-07-01 12:00:00+02:00"),
+        ] {
+            assert_eq!(format_in(seconds, &zone), text);
+            assert_eq!(parse(text, 0).map(|it| it.0), Some(seconds * 1000));
+            assert!(!lacks_zone(text) && lacks_zone(&text[..16]) && lacks_zone(&text[..10]));
+        }
+        assert_eq!(format_in(i64::MAX, &zone), format_utc(i64::MAX));
+    }
+
+    #[test]
     fn parses_absolute_and_relative_times() {
         let ten = 1_795_255_200_000;
         for (text, at) in [
@@ -148,6 +191,8 @@ mod tests {
             ("10 minutes ago", ten - 600_000),
             ("1h-ago", ten - 3_600_000),
             ("0s", ten),
+            ("now", ten),
+            ("Yesterday", ten - 86_400_000),
             ("1.5 Hours ago", ten - 5_400_000),
             ("999999w", ten - 999_999 * 604_800_000),
         ] {

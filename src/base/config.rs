@@ -12,6 +12,7 @@ mod reach;
 mod secret;
 mod share;
 mod ssh;
+pub mod start_only;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -39,9 +40,9 @@ pub const PORT: u16 = 3838;
 pub const VOLUME: &str = "cell";
 /// The default log filter.
 pub const LOG: &str = "warn,cellfs=info";
-/// The default for `--copies`: the number of peers required to retain a file before a local drop.
+/// The default for `--copies-before-drop`: the number of peers required to retain a file before a local drop.
 pub const COPIES: u32 = 1;
-/// The maximum for `--copies`.
+/// The maximum for `--copies-before-drop`.
 pub const COPIES_MAX: u32 = 16;
 /// Longest name of a node, in bytes.
 pub const NODE_NAME_BYTES_MAX: usize = 256;
@@ -329,7 +330,7 @@ fn copies(configured: Option<u32>) -> Result<u32, ConfigError> {
     let why = || format!("from 1 to {COPIES_MAX} other nodes");
     match configured.unwrap_or(COPIES) {
         n @ 1..=COPIES_MAX => Ok(n),
-        n => Err(bad_value("--copies", n, why())),
+        n => Err(bad_value("--copies-before-drop", n, why())),
     }
 }
 

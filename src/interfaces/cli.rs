@@ -5,7 +5,7 @@
 //! same process (`-f`) or in a background child. Results go to standard output, and everything else
 //! to standard error.
 //!
-//! This file lists the commands. The arguments, the call and the output of a command share a file,
+//! This file and [`nouns`] list the commands. The arguments, the call and the output of a command share a file,
 //! which is named after the manual's page or the command.
 
 mod args;
@@ -16,10 +16,12 @@ mod copies;
 mod doctor;
 mod eval;
 mod export;
+mod help;
 mod history;
 mod hook;
 mod ignore;
 mod import;
+mod info;
 mod kv;
 mod large_files;
 mod leave;
@@ -31,6 +33,7 @@ mod messages;
 mod mirrors;
 mod mount_helper;
 mod mount_point;
+mod nouns;
 mod objects;
 mod output;
 mod paths;
@@ -39,8 +42,10 @@ mod restart;
 mod retention;
 mod secret;
 mod shell_files;
+mod spellings;
 mod ssh;
 mod start;
+mod start_flags;
 mod startup_screen;
 mod status;
 mod tokens;
@@ -55,153 +60,104 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::base::pasted;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use args::OutputArgs;
+use output::Tone;
 use start::ProcessContext;
 pub use start::{NodeRunner, RespawnFn};
 use volume_paths::PathArgs;
 
-/// One folder on every node, whose history is git.
+/// One folder on every machine, with its whole history
 #[derive(Debug, Parser)]
-#[command(name = "cellfs", version, after_help = exit_codes(), max_term_width = 100)]
+#[command(name = "cellfs", version, max_term_width = 100)]
 struct CliArgs {
     #[command(subcommand)]
     verb: CliCommand,
 }
 
-fn exit_codes() -> String {
-    let mut text = "Exit codes:".to_owned();
-    for (code, meaning) in CommandExitCode::TABLE {
-        text += &format!("\n  {:<3} {meaning}", code.number());
-    }
-    text
+/// Returns the description of all commands, with the grouped help page.
+fn build_program() -> clap::Command {
+    help::with_overview(CliArgs::command())
 }
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    /// Mount the cell's folder; start a node if none runs
+    /// Mount the shared folder; start a node if none runs
+    #[command(after_help = help::MOUNT_EXAMPLES)]
     Mount(start::MountArgs),
-    /// Run a node without a folder
-    Serve(configuration::NodeArgs),
+    /// Print a ticket with which another machine joins
+    #[command(after_help = help::INVITE_EXAMPLES)]
+    Invite(members::InviteArgs),
+    /// Say whether everything is up to date, and what needs attention
+    Status(status::StatusArgs),
     /// Unmount a folder
     Umount(umount::UmountArgs),
-    /// Show the node's status
-    Status(status::StatusArgs),
-    /// Check the machine and the path to each member, and name the fixes
-    Doctor(doctor::DoctorArgs),
-    /// List the cell's members and pending nodes
-    Members(OutputArgs),
-    /// Print events as they happen, or run a command for each
-    Watch(watch::WatchArgs),
-    /// Set this node's gossiped keys, or read those of all members
-    #[command(subcommand)]
-    Kv(kv::KeyValueSubcommand),
-    /// Send a short message to all members
-    Send(messages::SendArgs),
-    /// Print the messages that members send
-    Receive(messages::ReceiveArgs),
-    /// Measure a protocol in a simulation
-    #[command(subcommand)]
-    Eval(eval::EvalSubcommand),
-    /// List commits, or the history of one file, newest first
+    /// Run a node without a folder
+    Serve(configuration::NodeArgs),
+    /// Explain a file: its last change, and which nodes have it
+    Info(info::InfoArgs),
+    /// Wait until your changes are on the other nodes
+    Sync(levels::SyncArgs),
+    /// List the changes of a folder or a file, newest first
     Log(history::LogArgs),
-    /// Compare a file or directory at two times or commits
+    /// Show what has changed in a file or directory
+    #[command(after_help = help::DIFF_EXAMPLES)]
     Diff(history::DiffArgs),
-    /// Restore an earlier state of a file or directory
+    /// Bring back a deleted file, or an earlier version
+    #[command(after_help = help::RESTORE_EXAMPLES)]
     Restore(history::RestoreArgs),
-    /// Write a volume as plain files, with or without a running node
-    Export(export::ExportArgs),
-    /// List conflict copies
+    /// List files that were changed on two nodes at once
     Conflicts(conflicts::ConflictsArgs),
-    /// Resolve a conflict
+    /// Keep one version of such a file
+    #[command(after_help = help::RESOLVE_EXAMPLES)]
     Resolve(conflicts::ResolveArgs),
-    /// List automatic merges, with the commands to undo them
-    Merges(conflicts::MergesArgs),
-    /// Store a file's content outside the folder and print the content id
-    Add(objects::AddArgs),
-    /// Write the content with the given id to a file
-    Get(objects::GetArgs),
-    /// Inspect, list or delete content by id
+    /// Machines: list, admit, forget, pause, restart, stop
+    #[command(subcommand)]
+    Node(nouns::NodeSubcommand),
+    /// Separate folders: create, remove, export, git URL, retention
+    #[command(subcommand)]
+    Volume(nouns::VolumeNounSubcommand),
+    /// Large files: the number of copies, pin, drop
+    Copies(nouns::CopiesArgs),
+    /// Access for programs, by HTTP and git: create, list, remove
+    #[command(subcommand)]
+    Token(tokens::TokenSubcommand),
+    /// Content by id, outside the folder: add, get, list, remove
     #[command(subcommand)]
     Object(objects::ObjectSubcommand),
-    /// Store the content of every file below a directory
-    Import(import::ImportArgs),
-    /// Wait until the writes so far are on the disks of enough nodes
-    Sync(levels::SyncArgs),
-    /// Show the owner of a path, and its version on each node
-    Locate(PathArgs),
-    /// Show which nodes store large files
-    Where(PathArgs),
-    /// Explain why large files are or are not stored on this node, or why a path is only here
-    Why(PathArgs),
-    /// Keep the large files at a path on this node
-    Pin(PathArgs),
-    /// Remove the pin or drop rule for a path
-    Unpin(PathArgs),
-    /// Remove local copies of the large files at a path, once other nodes keep copies
-    Drop(PathArgs),
-    /// List the nodes' tags, or set this node's tags
-    Tags(large_files::TagsArgs),
-    /// Show or set the number of copies of large files and objects
-    Replicas(copies::ReplicasArgs),
-    /// Show the nodes with their weights, zones and copies, or change a node
-    Layout(copies::LayoutArgs),
-    /// Move everything that a node holds to the other nodes
-    Drain(copies::DrainArgs),
-    /// Show the slot and the owners of a large file or an object
-    Slot(copies::SlotArgs),
-    /// List the paths that .cellfsignore keeps on this node
-    Ignore(ignore::IgnoreArgs),
-    /// Show or set how long old versions of large files are kept
-    Retention(retention::RetentionArgs),
-    /// Remove a file's content from the whole history on every node, for good
-    Purge(purge::PurgeArgs),
-    /// Delete expired versions of large files, and compact the node's repositories
-    Gc(OutputArgs),
-    /// Verify all stored content and repair damage from other nodes
-    Scrub(OutputArgs),
-    /// End all connections to other nodes until `cellfs resume`; the folder stays writable
-    Pause(OutputArgs),
-    /// End a pause
-    Resume(OutputArgs),
-    /// Show or change the limits of the traffic with other nodes
-    Rate(traffic::RateArgs),
-    /// List or create volumes, or change the branch that a folder shows
+    /// Keys and messages for scripts: kv, send, receive
     #[command(subcommand)]
-    Volume(volumes::VolumeSubcommand),
+    Gossip(nouns::GossipSubcommand),
+    /// Check the machine and the network, and name the fixes
+    Doctor(doctor::DoctorArgs),
     /// Keep a volume in step with a git repository on a server
     #[command(subcommand)]
     Mirror(mirrors::MirrorSubcommand),
-    /// Restart the node with this binary; open files stay open
-    Restart(OutputArgs),
-    /// Print a ticket for joining the cell
-    Invite(members::InviteArgs),
-    /// Print a volume's git URL, including an access token
-    Url(volumes::UrlArgs),
-    /// Create, list and revoke access tokens
-    #[command(subcommand)]
-    Token(tokens::TokenSubcommand),
     /// Manage the keys for git and SFTP over SSH
     #[command(subcommand)]
     Ssh(ssh::SshSubcommand),
-    /// Replace the cell's shared secret
-    #[command(subcommand)]
-    Secret(secret::SecretSubcommand),
-    /// Admit the pending node with the given pairing code
-    Admit(members::AdmitArgs),
-    /// Leave the cell
-    Leave(leave::LeaveArgs),
-    /// Permanently remove a node from the cell
-    Forget(leave::ForgetArgs),
     /// Print the version of cellfs and of its formats
     Version(version::VersionArgs),
     /// Print the completion script for a shell
     Completions(shell_files::CompletionsArgs),
     /// Write the manual pages of all commands
     ManualPages(shell_files::ManualPagesArgs),
+    /// List the exit codes of all commands
+    ExitCodes,
+    /// Show the owner of a path, and its version on each node; see also `cellfs info`
+    #[command(hide = true)]
+    Locate(PathArgs),
+    /// Show which nodes store large files; see also `cellfs info`
+    #[command(hide = true)]
+    Where(PathArgs),
+    /// Explain why large files are or are not stored on this node; see also `cellfs info`
+    #[command(hide = true)]
+    Why(PathArgs),
+    /// Show the slot and the owners of a large file or an object; see also `cellfs info`
+    #[command(hide = true)]
+    Slot(copies::SlotArgs),
     /// Run by git during a push
     #[command(hide = true)]
     Hook(hook::HookArgs),
@@ -211,61 +167,34 @@ impl CliCommand {
     fn run(self, process: ProcessContext<'_>) -> CommandResult<()> {
         match self {
             Self::Mount(a) => start::mount(a, process),
-            Self::Serve(a) => start::serve(&a, process),
-            Self::Umount(a) => umount::run(&a),
+            Self::Invite(a) => members::invite(&a),
             Self::Status(a) => status::run(&a),
-            Self::Doctor(a) => doctor::run(&a),
-            Self::Members(a) => members::list(&a),
-            Self::Watch(a) => watch::run(&a),
-            Self::Kv(a) => kv::run(a),
-            Self::Send(a) => messages::send(a),
-            Self::Receive(a) => messages::receive(&a),
-            Self::Eval(a) => eval::run(a),
+            Self::Umount(a) => umount::run(&a),
+            Self::Serve(a) => start::serve(&a, process),
+            Self::Info(a) => info::run(&a),
+            Self::Sync(a) => levels::sync(&a),
             Self::Log(a) => history::log(&a),
-            Self::Diff(a) => history::diff(a),
+            Self::Diff(a) => history::diff(&a),
             Self::Restore(a) => history::restore(&a),
-            Self::Export(a) => export::run(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
-            Self::Merges(a) => conflicts::merges(&a),
-            Self::Add(a) => objects::add(&a),
-            Self::Get(a) => objects::get(&a),
-            Self::Object(a) => objects::run(a),
-            Self::Import(a) => import::run(&a),
-            Self::Sync(a) => levels::sync(&a),
-            Self::Locate(a) => levels::locate(&a),
-            Self::Where(a) => large_files::whereabouts(&a),
-            Self::Why(a) => large_files::why(&a),
-            Self::Pin(a) => large_files::pin(&a),
-            Self::Unpin(a) => large_files::unpin(&a),
-            Self::Drop(a) => large_files::drop(&a),
-            Self::Tags(a) => large_files::tags(a),
-            Self::Replicas(a) => copies::replicas(&a),
-            Self::Layout(a) => copies::layout(a),
-            Self::Drain(a) => copies::drain(a),
-            Self::Slot(a) => copies::slot(&a),
-            Self::Ignore(a) => ignore::run(&a),
-            Self::Retention(a) => retention::run(&a),
-            Self::Purge(a) => purge::run(&a),
-            Self::Gc(a) => maintenance::gc(&a),
-            Self::Scrub(a) => maintenance::scrub(&a),
-            Self::Pause(a) => traffic::pause(&a),
-            Self::Resume(a) => traffic::resume(&a),
-            Self::Rate(a) => traffic::rate(&a),
-            Self::Volume(a) => volumes::run(a),
-            Self::Mirror(a) => mirrors::run(a),
-            Self::Restart(a) => restart::run(&a),
-            Self::Invite(a) => members::invite(&a),
-            Self::Url(a) => volumes::url(a),
+            Self::Node(a) => a.run(),
+            Self::Volume(a) => a.run(),
+            Self::Copies(a) => a.run(),
             Self::Token(a) => tokens::run(a),
+            Self::Object(a) => objects::run(a),
+            Self::Gossip(a) => a.run(),
+            Self::Doctor(a) => doctor::run(&a),
+            Self::Mirror(a) => mirrors::run(a),
             Self::Ssh(a) => ssh::run(a),
-            Self::Secret(a) => secret::run(a),
-            Self::Admit(a) => members::admit(a),
-            Self::Leave(a) => leave::leave(&a),
-            Self::Forget(a) => leave::forget(a),
             Self::Version(a) => version::run(&a),
             Self::Completions(a) => shell_files::print_completions(&a, CliArgs::command()),
             Self::ManualPages(a) => shell_files::write_manual_pages(&a, CliArgs::command()),
+            Self::ExitCodes => help::print_exit_codes(),
+            Self::Locate(a) => levels::locate(&a),
+            Self::Where(a) => large_files::whereabouts(&a),
+            Self::Why(a) => large_files::why(&a),
+            Self::Slot(a) => copies::slot(&a),
             Self::Hook(a) => hook::run(&a),
         }
     }
@@ -297,7 +226,13 @@ pub fn main_with(
             Err(failure) => return print_error(&start::redact(failure)),
         };
     }
-    let parsed = match CliArgs::try_parse_from(&words) {
+    let program = build_program();
+    let words = match spellings::respell(words, &program) {
+        Ok(words) => words,
+        Err(failure) => return print_error(&failure),
+    };
+    let matches = program.try_get_matches_from(&words);
+    let parsed = match matches.and_then(|it| CliArgs::from_arg_matches(&it)) {
         Ok(parsed) => parsed,
         Err(e) => return print_clap_message(&e),
     };
@@ -317,9 +252,9 @@ pub fn main_with(
 fn print_error(failure: &CommandError) -> CommandExitCode {
     if failure.code != CommandExitCode::BrokenPipe {
         let mut err = std::io::stderr().lock();
-        let _ = writeln!(err, "Error: {}", failure.what);
+        let _ = writeln!(err, "{} {}", Tone::Bad.for_stderr("Error:"), failure.what);
         if let Some(hint) = &failure.hint {
-            let _ = writeln!(err, "Hint: {hint}");
+            let _ = writeln!(err, "{} {hint}", Tone::Notice.for_stderr("Hint:"));
         }
     }
     failure.code
@@ -349,13 +284,9 @@ fn print_clap_message(e: &clap::Error) -> CommandExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_sound_and_lists_exit_codes() {
-        CliArgs::command().debug_assert();
-        let help = CliArgs::command().render_help().to_string();
-        assert!(help.contains("70  a bug in cellfs"), "{help}");
-        assert!(!help.contains("hook"));
+    fn the_command_line_is_sound() {
+        build_program().debug_assert();
     }
 }

@@ -188,7 +188,7 @@ impl HealthService {
             let disk = states.get(&member.node).and_then(gossiped_disk);
             if member.state == MemberState::Unreachable {
                 let message = format!(
-                    "member {name} is unreachable; if it is gone for good: cellfs forget {id}"
+                    "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs forget {id}"
                 );
                 reasons.push(reason(Yellow, "member-unreachable", message));
             } else if let Some(disk) = disk.filter(|disk| disk.is_low) {

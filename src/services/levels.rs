@@ -14,6 +14,7 @@ pub mod counting;
 mod creation;
 mod objects;
 pub mod reports;
+mod stat;
 mod sync;
 mod versions;
 pub(crate) mod wire;

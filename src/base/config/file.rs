@@ -32,7 +32,7 @@ pub const KEYS: [&str; 42] = [
     "read-only",
     "keep",
     "cache-size",
-    "copies",
+    "copies-before-drop",
     "zone",
     "weight",
     "disk-reserve",
@@ -65,7 +65,8 @@ pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
     let mut table: toml::Table = text
         .parse()
         .map_err(|e| syntax(explain_syntax(&text, &e)))?;
-    if let Some(key) = table.keys().find(|k| !KEYS.contains(&k.as_str())) {
+    let is_known = |key: &str| KEYS.contains(&key) || key == "copies";
+    if let Some(key) = table.keys().find(|it| !is_known(it)) {
         return Err(ConfigError::UnknownKey {
             path: path.to_owned(),
             key: key.clone(),

@@ -60,6 +60,7 @@ pub struct ConfigLayer {
     /// The size limit of the large-file cache.
     pub cache_size: Option<String>,
     /// Number of peers required to retain a file before a local drop.
+    #[serde(rename = "copies-before-drop", alias = "copies")]
     pub copies: Option<u32>,
     /// The node's failure domain.
     pub zone: Option<String>,

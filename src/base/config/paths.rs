@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+/// The default state directory of root.
+pub const ROOT_STATE: &str = "/var/lib/cellfs";
+
 /// A default node name is the host name cut to this length.
 const HOST_NAME_CHARS_MAX: usize = 16;
 
@@ -31,7 +34,7 @@ pub fn expand_home(path: PathBuf) -> Result<PathBuf, &'static str> {
 #[must_use]
 pub fn default_state() -> PathBuf {
     if rustix::process::geteuid().is_root() {
-        return PathBuf::from("/var/lib/cellfs");
+        return PathBuf::from(ROOT_STATE);
     }
     let var = |name: &str| {
         std::env::var_os(name)

@@ -11,7 +11,7 @@ pub struct ProxyOptions {
     /// The start of the URLs that the node hands out.
     pub public_url: Option<PublicUrl>,
     /// The proxies on other machines.
-    trusted: Vec<AddressRange>,
+    pub(super) trusted: Vec<AddressRange>,
 }
 
 impl ProxyOptions {
@@ -84,7 +84,7 @@ impl fmt::Display for PublicUrl {
 
 /// An address or a CIDR block. IPv4 addresses are mapped into IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct AddressRange {
+pub(super) struct AddressRange {
     address: u128,
     /// The number of low bits that may differ.
     free_bits: u32,

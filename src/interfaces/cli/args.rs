@@ -1,13 +1,13 @@
 //! The arguments that many commands share: the node to ask, the volume, and `--json`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
 
 use super::output::print_json;
 use crate::base::cid::Cid;
-use crate::base::config::paths::{default_state, expand_home};
+use crate::base::config::paths::{ROOT_STATE, default_state, expand_home};
 use crate::base::id::VolumeName;
 use crate::control::Command;
 use crate::control::client::ControlClient;
@@ -30,7 +30,18 @@ impl StateArgs {
     }
 
     pub(super) fn connect(&self) -> CommandResult<ControlClient> {
-        ControlClient::connect(&self.dir())
+        let dir = self.dir();
+        ControlClient::connect(&dir).map_err(|failure| {
+            // An ordinary user cannot look into root's state directory.
+            let belongs_to_root = self.state.is_none() && !dir.join("cell").exists();
+            match belongs_to_root && dir != Path::new(ROOT_STATE) && Path::new(ROOT_STATE).is_dir()
+            {
+                true => failure.hint(format!(
+                    "root has a node on this machine, in {ROOT_STATE}; run the command with sudo"
+                )),
+                false => failure,
+            }
+        })
     }
 
     /// Sends a command on a new connection. The node closes one that idles, as during a question.

@@ -1,13 +1,15 @@
 //! The flags of `mount` and `serve`, and how they combine with the environment and the file.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
 use super::args::StateArgs;
+use super::start_flags::RememberedFlags;
 use crate::base::config::{
-    ConfigError, ConfigLayer, KeepPolicy, LogFormat, NodeOptions, OneOrMany,
+    ConfigError, ConfigLayer, KeepPolicy, LogFormat, NodeOptions, OneOrMany, start_only,
 };
 use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
@@ -19,7 +21,7 @@ pub(super) struct NodeArgs {
     volume: Option<String>,
     #[command(flatten)]
     pub(super) state: StateArgs,
-    /// Display name of the node [default: the host name]
+    /// Display name of the node; remembered for later starts [default: the host name]
     #[arg(long, env = "CELLFS_NAME")]
     name: Option<String>,
     /// Refuse writes through the folder
@@ -154,7 +156,7 @@ pub(super) struct NetworkArgs {
     pub(super) tcp_proxy: Option<String>,
     /// Shell command that gets each push, HTTP write and SFTP write as JSON and may refuse it
     #[arg(long, value_name = "CMD", env = "CELLFS_BEFORE_ACCEPT")]
-    pub(super) before_accept: Option<String>,
+    before_accept: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -184,7 +186,8 @@ struct SshArgs {
 #[command(next_help_heading = "Large files")]
 struct LargeFileArgs {
     /// Large files to keep locally; share means all until `cellfs replicas` sets a number, and tagged
-    /// means pinned files plus files for the node's tags. Other files are fetched when read
+    /// means pinned files plus files for the node's tags. Other files are fetched when read.
+    /// Remembered for later starts
     /// [default: share]
     #[arg(long, value_name = "WHICH", env = "CELLFS_KEEP", ignore_case = true)]
     keep: Option<KeepPolicyArg>,
@@ -192,7 +195,10 @@ struct LargeFileArgs {
     #[arg(long, value_name = "SIZE", env = "CELLFS_CACHE_SIZE")]
     cache_size: Option<String>,
     /// Number of other nodes required to keep a file before the local copy is dropped [default: 1]
-    #[arg(long, value_name = "N", env = "CELLFS_COPIES")]
+    #[arg(long, value_name = "N", env = "CELLFS_COPIES_BEFORE_DROP")]
+    copies_before_drop: Option<u32>,
+    /// The earlier name of --copies-before-drop
+    #[arg(long, value_name = "N", env = "CELLFS_COPIES", hide = true)]
     copies: Option<u32>,
     /// Room or site of this node; copies go to distinct zones [default: none]
     #[arg(long, value_name = "NAME", env = "CELLFS_ZONE")]
@@ -239,14 +245,24 @@ enum KeepPolicyArg {
     None,
 }
 
+/// The settings of all sources.
+#[derive(Debug)]
+pub(super) struct StartSettings {
+    pub(super) options: NodeOptions,
+    /// Whether a source names the volume.
+    pub(super) names_volume: bool,
+    /// The settings that a running node must have too, by flag.
+    pub(super) given: BTreeMap<String, String>,
+    pub(super) remembered: RememberedFlags,
+}
+
 impl NodeArgs {
-    /// Merges flags, environment and file into options. Also returns whether a volume was named
-    /// explicitly.
-    pub(super) fn options(
+    /// Merges flags, environment, file and remembered flags into options.
+    pub(super) fn settings(
         &self,
         dir: Option<PathBuf>,
         mount: &[String],
-    ) -> CommandResult<(NodeOptions, bool)> {
+    ) -> CommandResult<StartSettings> {
         let usage = |e: ConfigError| CommandError {
             hint: e.hint(),
             ..CommandError::usage(&e)
@@ -255,10 +271,16 @@ impl NodeArgs {
             Some(path) => ConfigLayer::read(path).map_err(usage)?,
             None => ConfigLayer::default(),
         };
-        let source = self.config_layer(mount).over(file);
-        let names_volume = source.volume.is_some();
-        let options = source.options(dir).map_err(usage)?;
-        Ok((options, names_volume))
+        let flags = self.config_layer(mount);
+        let source = flags.clone().over(file.clone());
+        let explicit = source.clone().options(dir.clone()).map_err(usage)?;
+        let remembered = RememberedFlags::read(&explicit.state, &flags, &file).map_err(usage)?;
+        Ok(StartSettings {
+            names_volume: source.volume.is_some(),
+            given: start_only::describe_given(&source, &explicit),
+            options: (source.over(remembered.next.clone()).options(dir)).map_err(usage)?,
+            remembered,
+        })
     }
 
     fn config_layer(&self, mount: &[String]) -> ConfigLayer {
@@ -294,7 +316,7 @@ impl NodeArgs {
                 KeepPolicyArg::Tagged => KeepPolicy::Tagged,
             }),
             cache_size: self.large_files.cache_size.clone(),
-            copies: self.large_files.copies,
+            copies: (self.large_files.copies_before_drop).or(self.large_files.copies),
             zone: self.large_files.zone.clone(),
             weight: self.large_files.weight.clone(),
             disk_reserve: self.large_files.disk_reserve.clone(),
@@ -341,7 +363,8 @@ mod tests {
             --log-format json --keep pinned --cache-size 2G --copies 3";
         let n = node(&words.split_whitespace().collect::<Vec<_>>());
         assert!(n.foreground && n.joining.yes.as_deref() == Some("C"));
-        let (o, names_volume) = n.options(Some("/mnt".into()), &[]).expect("good");
+        let settings = n.settings(Some("/mnt".into()), &[]).expect("good");
+        let (o, names_volume) = (settings.options, settings.names_volume);
         assert!(names_volume && o.plain_http && o.read_only);
         assert_eq!(
             (o.keep, o.cache_bytes, o.copies),
@@ -356,7 +379,7 @@ mod tests {
     #[test]
     fn tls_cert_without_key_is_a_usage_error() {
         let f = node(&["--tls-cert", "c"])
-            .options(None, &[])
+            .settings(None, &[])
             .expect_err("half");
         assert_eq!(f.code, CommandExitCode::Usage);
         assert!(f.what.contains("--tls-key") && f.hint.is_some());

@@ -12,7 +12,8 @@ use super::history::{ExportDirGuard, print_change};
 use super::output::{
     TextTable, format_time, print_json, print_json_list, print_line, print_note, sanitize, short_id,
 };
-use super::volume_paths::{resolve_path, resolve_target, to_volume_path};
+use super::volume_paths::{resolve_path, resolve_target, select_volume, to_volume_path};
+use crate::base::readable::format_bytes;
 use crate::base::text_file;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
@@ -20,6 +21,7 @@ use crate::services::history::commands::{
     CheckoutCommand, ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand,
 };
 use crate::services::history::reports::{ChangeReport, ConflictCheckout};
+use crate::services::members::commands::MembersCommand;
 use crate::services::volumes::commands::PathRequest;
 use crate::services::volumes::reports::{ConflictReport, VersionReport};
 
@@ -47,7 +49,7 @@ fn author_label(v: &VersionReport) -> String {
 pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let mut what = ConflictsCommand {
-        volume: args.volume.name()?,
+        volume: select_volume(&mut client, &args.volume)?,
         ..ConflictsCommand::default()
     };
     if let Some(below) = &args.below {
@@ -93,19 +95,27 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         .optional("WRITTEN", |(.., version)| {
             version.map(|it| format_time(it.time))
         })
-        .optional("BYTES", |(.., version)| version.map(|it| it.size))
-        .print()
+        .optional("SIZE", |(.., version)| {
+            version.map(|it| format_bytes(it.size))
+        })
+        .print_or("There are no conflicts.")?;
+    if !all.is_empty() {
+        print_note(
+            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
+        );
+    }
+    Ok(())
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ResolveArgs {
     /// The file: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
-    /// Version to keep: a conflict copy's name or path, main for the version at the path, or
-    /// node:NAME
+    /// Version to keep: the name of the node that wrote it, a conflict copy's name or path, or main for
+    /// the version at the path
     #[arg(
         long,
-        value_name = "COPY|main|node:NAME",
+        value_name = "NODE|COPY|main",
         required_unless_present = "edit",
         conflicts_with = "edit"
     )]
@@ -123,20 +133,23 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
     let done = match &args.take {
-        Some(take) => client.call(&ResolveCommand {
-            take: parse_take(take)?,
-            of,
-        })?,
+        Some(take) => {
+            let members = client.call(&MembersCommand)?;
+            let names: Vec<_> = members.iter().map(|it| it.name.as_str()).collect();
+            let take = parse_take(take, &names)?;
+            client.call(&ResolveCommand { take, of })?
+        }
         None => edit(client, &args.show.state, of)?,
     };
     args.show.print(&done, |it| print_change(it, "resolved"))
 }
 
-fn parse_take(text: &Path) -> CommandResult<RequestedResolution> {
+fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolution> {
     if text.as_os_str() == "main" {
         return Ok(RequestedResolution::Main);
     }
-    if let Some(node) = text.to_str().and_then(|t| t.strip_prefix("node:")) {
+    let named = text.to_str().filter(|it| node_names.contains(it));
+    if let Some(node) = named.or_else(|| text.to_str()?.strip_prefix("node:")) {
         return Ok(RequestedResolution::Node(node.to_owned()));
     }
     // The file name alone identifies a conflict copy.
@@ -247,8 +260,9 @@ pub(super) struct MergesArgs {
 }
 
 pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
-    let (volume, limit) = (args.volume.name()?, args.limit);
-    let found = args.show.call(&MergesCommand { volume, limit })?;
+    let mut client = args.show.connect()?;
+    let (volume, limit) = (select_volume(&mut client, &args.volume)?, args.limit);
+    let found = client.call(&MergesCommand { volume, limit })?;
     if args.show.json {
         return print_json(&found);
     }
@@ -264,6 +278,9 @@ pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
             print_line(format!("    {who} of {time}: {}", side.undo))?;
         }
     }
+    if found.merges.is_empty() {
+        print_note("No concurrent changes were merged.");
+    }
     if !found.complete {
         print_note("older history was not searched");
     }
@@ -275,7 +292,8 @@ mod tests {
     use super::*;
     #[test]
     fn versions_are_named_in_three_ways() {
-        let take = |t: &str| parse_take(Path::new(t)).expect("a version");
+        let take = |t: &str| parse_take(Path::new(t), &["n1"]).expect("a version");
+        assert_eq!(take("n1"), take("node:n1"));
         assert_eq!(take("main"), RequestedResolution::Main);
         assert_eq!(take("node:n1"), RequestedResolution::Node("n1".to_owned()));
         let copy = to_volume_path(Path::new("f.conflict-01234567")).expect("a name");

@@ -6,9 +6,7 @@ use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::leave::show_progress_during;
-use super::output::{
-    TextTable, or_text, print_json, print_line, print_names, print_note, short_id,
-};
+use super::output::{TextTable, or_text, print_line, print_names, print_note, short_id};
 use super::volume_paths::resolve_path;
 use crate::base::config::{parse_weight, parse_zone};
 use crate::base::copy_number::CopyNumber;
@@ -18,8 +16,9 @@ use crate::control::failure::CommandResult;
 use crate::services::copies::commands::{
     ContentSlotCommand, LayoutChange, LayoutCommand, PathSlotCommand, PlannedNode,
 };
-use crate::services::copies::reports::{FileTotal, LayoutReport};
+use crate::services::copies::reports::{FileTotal, LayoutReport, SlotReport};
 use crate::services::handover::commands::AwaitDrainCommand;
+use crate::services::objects::commands::ObjectQuery;
 
 #[derive(Debug, Args)]
 pub(super) struct ReplicasArgs {
@@ -30,8 +29,8 @@ pub(super) struct ReplicasArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     heal_after: Option<u64>,
     /// Show what the change would move, without applying it
-    #[arg(long)]
-    plan: bool,
+    #[arg(long, alias = "plan")]
+    dry_run: bool,
     #[command(flatten)]
     show: OutputArgs,
 }
@@ -51,10 +50,10 @@ pub(super) struct LayoutArgs {
     #[arg(long, conflicts_with_all = ["weight", "zone"])]
     reset: bool,
     /// Show what the change would move, without applying it
-    #[arg(long)]
-    plan: bool,
+    #[arg(long, alias = "plan")]
+    dry_run: bool,
     /// Plan for a new node of this weight; may be repeated
-    #[arg(long, value_name = "SIZE[,ZONE]", requires = "plan", value_parser = parse_planned_node)]
+    #[arg(long, value_name = "SIZE[,ZONE]", requires = "dry_run", value_parser = parse_planned_node)]
     add: Vec<PlannedNode>,
     #[command(flatten)]
     show: OutputArgs,
@@ -71,8 +70,8 @@ pub(super) struct DrainArgs {
     #[arg(long)]
     no_wait: bool,
     /// Show what the change would move, without applying it
-    #[arg(long)]
-    plan: bool,
+    #[arg(long, alias = "plan")]
+    dry_run: bool,
     #[command(flatten)]
     show: OutputArgs,
 }
@@ -105,7 +104,7 @@ pub(super) fn replicas(args: &ReplicasArgs) -> CommandResult<()> {
         heal_after: args.heal_after,
         ..LayoutChange::default()
     };
-    change_layout(&args.show, change, args.plan)
+    change_layout(&args.show, change, args.dry_run)
 }
 
 pub(super) fn layout(args: LayoutArgs) -> CommandResult<()> {
@@ -117,7 +116,7 @@ pub(super) fn layout(args: LayoutArgs) -> CommandResult<()> {
         add: args.add,
         ..LayoutChange::default()
     };
-    change_layout(&args.show, change, args.plan)
+    change_layout(&args.show, change, args.dry_run)
 }
 
 pub(super) fn drain(args: DrainArgs) -> CommandResult<()> {
@@ -126,7 +125,7 @@ pub(super) fn drain(args: DrainArgs) -> CommandResult<()> {
         draining: Some(!args.cancel),
         ..LayoutChange::default()
     };
-    let plan = args.plan;
+    let plan = args.dry_run;
     let mut report = args.show.call(&LayoutCommand { change, plan })?;
     if !(args.cancel || args.no_wait || plan) {
         report = wait_until_drained(&args.show.state, report.subject)?;
@@ -160,23 +159,27 @@ fn print_report(report: &LayoutReport) -> CommandResult<()> {
     let percent = |bytes: u64| format!("{:.1} %", 100.0 * bytes as f64 / all_shares.max(1.0));
     let amount = |total: FileTotal| format_bytes(total.bytes);
     print_line("")?;
-    TextTable::new(&report.nodes)
+    let mut table = TextTable::new(&report.nodes)
         .column("NODE", |it| short_id(&it.node))
         .column("NAME", |it| &it.name)
         .column("STATE", |it| &it.state)
         .column("KEEPS", |it| &it.keeps)
         .optional("ZONE", |it| it.zone.as_ref())
-        .optional("WEIGHT", |it| it.weight.map(format_bytes))
-        .column("USED", |it| or_text(it.held.map(amount), "?"))
-        .column("SHARE", |it| percent(it.share.bytes))
-        .column("TO FETCH", |it| amount(it.incoming))
-        .column("TO DROP", |it| amount(it.surplus))
-        .print()?;
+        .optional("WEIGHT", |it| it.weight.map(format_bytes));
+    // Nodes count only the content that has a number of copies.
+    if report.status.number != CopyNumber::All || all_shares > 0.0 {
+        table = table
+            .column("USED", |it| or_text(it.held.map(amount), "?"))
+            .column("SHARE", |it| percent(it.share.bytes))
+            .column("TO FETCH", |it| amount(it.incoming))
+            .column("TO DROP", |it| amount(it.surplus));
+    }
+    table.print()?;
     print_line("")?;
     report.status.notes.iter().try_for_each(print_line)?;
     if let Some(plan) = report.plan {
         print_line(format!(
-            "plan, not applied: {} would move in about {}, at {}/s for each node without --rebalance-rate",
+            "dry run, not applied: {} would move in about {}, at {}/s for each node without --rebalance-rate",
             format_bytes(plan.bytes),
             format_seconds(plan.seconds),
             format_bytes(plan.assumed_rate)
@@ -187,17 +190,20 @@ fn print_report(report: &LayoutReport) -> CommandResult<()> {
 }
 
 pub(super) fn slot(args: &SlotArgs) -> CommandResult<()> {
-    let mut client = args.show.connect()?;
-    let report = match args.content.to_str().and_then(|text| text.parse().ok()) {
-        Some(id) => client.call(&ContentSlotCommand(args.volume.object(id)?))?,
-        None => {
-            let of = resolve_path(&mut client, &args.content, &args.volume)?;
-            client.call(&PathSlotCommand(of))?
-        }
-    };
-    if args.show.json {
-        return print_json(&report);
+    if let Some(id) = args.content.to_str().and_then(|text| text.parse().ok()) {
+        return print_object_slot(args.volume.object(id)?, &args.show);
     }
+    let mut client = args.show.connect()?;
+    let of = resolve_path(&mut client, &args.content, &args.volume)?;
+    args.show
+        .print(&client.call(&PathSlotCommand(of))?, print_slot)
+}
+
+pub(super) fn print_object_slot(object: ObjectQuery, show: &OutputArgs) -> CommandResult<()> {
+    show.print(&show.call(&ContentSlotCommand(object))?, print_slot)
+}
+
+fn print_slot(report: &SlotReport) -> CommandResult<()> {
     print_line(format!("slot {}: {}", report.slot, report.summary))?;
     let describe_copy = |holds| if holds { "held" } else { "missing" };
     TextTable::new(&report.owners)

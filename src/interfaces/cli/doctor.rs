@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::args::OutputArgs;
 use super::output::print_line;
-use super::status::exit_with;
+use super::status::{exit_with, tone_of};
 use crate::base::commit_time::CLOCK_WARNING_PREFIX;
 use crate::base::config::{ConfigLayer, NodeOptions};
 use crate::control::client::ControlClient;
@@ -152,12 +152,8 @@ fn list_other_troubles(status: &NodeStatus, health: &HealthReport) -> Vec<Findin
 
 fn print_findings(report: &DoctorReport) -> CommandResult<()> {
     for finding in &report.findings {
-        print_line(format!(
-            "{:<6}  {:<6}  {}",
-            finding.status.name(),
-            finding.check,
-            finding.message
-        ))?;
+        let rest = format!("  {:<6}  {}", finding.check, finding.message);
+        tone_of(finding.status).print(&format!("{:<6}", finding.status.name()), &rest)?;
         if let Some(fix) = &finding.fix {
             print_line(format!("{:16}Fix: {fix}", ""))?;
         }

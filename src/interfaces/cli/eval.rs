@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 
 use super::output::{CLEAR_LINE, print_json, print_raw};
 use super::paths::quoted;
@@ -13,12 +13,6 @@ use crate::base::duration::parse_precise;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::gossip::GossipConfig;
 use crate::gossip::eval::EvalScenario;
-
-#[derive(Debug, Subcommand)]
-pub(super) enum EvalSubcommand {
-    /// Simulate a gossip group in virtual time, and print how fast and how reliably news spreads
-    Gossip(EvalGossipArgs),
-}
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum GossipProfile {
@@ -82,7 +76,7 @@ fn parse_churn(text: &str) -> Result<f64, &'static str> {
     Ok(parse_share(share)? * 60.0 / period.as_secs_f64())
 }
 
-pub(super) fn run(EvalSubcommand::Gossip(args): EvalSubcommand) -> CommandResult<()> {
+pub(super) fn run(args: &EvalGossipArgs) -> CommandResult<()> {
     let scenario = EvalScenario {
         nodes: args.nodes,
         latency: args.latency,

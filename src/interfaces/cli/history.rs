@@ -1,7 +1,7 @@
 //! The commands `log`, `diff` and `restore`.
 
 use std::fs;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -10,9 +10,10 @@ use clap::Args;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{
     TextTable, format_time, print_all, print_json_list, print_line, print_note, short_id,
+    shows_colours,
 };
 use super::paths::quoted;
-use super::volume_paths::{resolve_path, resolve_target};
+use super::volume_paths::{resolve_path, resolve_target, select_volume};
 use crate::base::commit_time::CLOCK_WARNING_PREFIX;
 use crate::base::git_program::install_hint;
 use crate::base::readable::format_count;
@@ -22,6 +23,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::StatusCommand;
 use crate::services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
 use crate::services::history::reports::{ChangeReport, LogEntry, SkippedPath};
+use crate::services::volumes::commands::PathRequest;
 
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
@@ -40,7 +42,7 @@ pub(super) struct LogArgs {
 pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let mut what = LogCommand {
-        volume: args.volume.name()?,
+        volume: select_volume(&mut client, &args.volume)?,
         path: None,
         limit: args.limit,
     };
@@ -65,7 +67,9 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         (_, true) => format!("{} (purged)", it.summary),
         _ => it.summary.clone(),
     };
-    table.column("WHAT", describe).print()
+    table
+        .column("WHAT", describe)
+        .print_or("Nothing has been written yet.")
 }
 
 pub(super) fn print_change(done: &ChangeReport, verb: &str) -> CommandResult<()> {
@@ -90,13 +94,25 @@ impl Drop for ExportDirGuard {
     }
 }
 
-/// Prints the node's warnings about clocks if one of `revisions` is a time.
+/// Prints the node's warnings about clocks if one of `revisions` is a time, and says if it is not a local time.
 pub(super) fn warn_of_clocks<'a>(
     client: &mut ControlClient,
     revisions: impl IntoIterator<Item = &'a String>,
 ) -> CommandResult<()> {
-    let now_ms = clock::now_ns() / 1_000_000;
-    if (revisions.into_iter()).any(|it| calendar::parse(it, now_ms).is_some()) {
+    let (now_ms, mut has_time) = (clock::now_ns() / 1_000_000, false);
+    for text in revisions {
+        let Some((_, last_ms)) = calendar::parse(text, now_ms) else {
+            continue;
+        };
+        has_time = true;
+        let local = format_time(last_ms / 1000);
+        if calendar::lacks_zone(text) && !local.ends_with('Z') {
+            print_note(format!(
+                "Note: {text} has no time zone, so it means UTC, which is {local} here."
+            ));
+        }
+    }
+    if has_time {
         for warning in client.call(&StatusCommand)?.warnings {
             if warning.starts_with(CLOCK_WARNING_PREFIX) {
                 print_note(format!("warning: times may be wrong: {warning}"));
@@ -107,29 +123,61 @@ pub(super) fn warn_of_clocks<'a>(
 }
 
 #[derive(Debug, Args)]
+#[command(override_usage = "cellfs diff [OPTIONS] [FROM [TO]] <PATH>")]
 pub(super) struct DiffArgs {
-    /// Time, commit, branch or tag: 2026-11-21T10:00 (UTC), 10min, 1a2b3c4d, main
-    #[arg(value_name = "A")]
-    a: String,
-    /// The state to compare with, in the same forms as A
-    #[arg(value_name = "B")]
-    b: String,
-    /// File or directory: a path in a mounted folder, or relative to the root of --volume
-    path: PathBuf,
+    /// A file or directory, after up to two states: a time, commit, branch or tag, such as yesterday, 10min,
+    /// 2026-11-21T10:00+01:00 or 1a2b3c4d
+    #[arg(value_name = "PATH", required = true, num_args = 1..=3)]
+    words: Vec<PathBuf>,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
     state: StateArgs,
 }
 
-pub(super) fn diff(args: DiffArgs) -> CommandResult<()> {
+pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
+    let (path, states) =
+        (args.words.split_last()).ok_or_else(|| CommandError::usage("name a path"))?;
+    let states: Vec<_> = states
+        .iter()
+        .map(|it| it.to_string_lossy().into_owned())
+        .collect();
     let mut client = args.state.connect()?;
-    let of = resolve_path(&mut client, &args.path, &args.volume)?;
-    warn_of_clocks(&mut client, [&args.a, &args.b])?;
-    let (a, b) = (args.a, args.b);
+    let of = resolve_path(&mut client, path, &args.volume)?;
+    warn_of_clocks(&mut client, &states)?;
+    let (a, b) = match states.as_slice() {
+        [a, b] => (a.clone(), b.clone()),
+        [a] => (a.clone(), "0s".to_owned()),
+        _ => find_last_change(&mut client, &of)?,
+    };
     let export = client.call(&DiffCommand { of, a, b })?;
     let _scratch = ExportDirGuard(export.dir.clone());
+    if export.paths.is_empty() {
+        print_note("The content is the same in both states.");
+    }
     print_diff(&export.dir)
+}
+
+/// Returns the commits before and after the last change of a path's content.
+fn find_last_change(
+    client: &mut ControlClient,
+    of: &PathRequest,
+) -> CommandResult<(String, String)> {
+    let mut log = client.call(&LogCommand {
+        volume: of.volume.clone(),
+        path: Some(of.path.clone()),
+        limit: LogCommand::default_limit(),
+    })?;
+    let is_metadata = |what: &String| matches!(what.as_str(), "mode" | "owner" | "time");
+    log.retain(|it| !it.id.is_empty() && (it.what.is_empty() || !it.what.iter().all(is_metadata)));
+    match log.as_slice() {
+        [after, before, ..] => Ok((before.id.clone(), after.id.clone())),
+        _ => Err(CommandError::failed(format!(
+            "the history has no earlier version of /{}",
+            of.path
+        ))
+        .hint("cellfs log PATH lists the changes")),
+    }
 }
 
 /// Compares the directories `a` and `b` in `dir`. Given single paths, git would follow links.
@@ -137,7 +185,7 @@ fn print_diff(dir: &Path) -> CommandResult<()> {
     for side in ["a", "b"] {
         fs::create_dir_all(dir.join(side))?;
     }
-    let color = match io::stdout().is_terminal() {
+    let color = match shows_colours(&io::stdout()) {
         true => "--color=always",
         false => "--color=never",
     };
@@ -171,7 +219,7 @@ fn print_diff(dir: &Path) -> CommandResult<()> {
 pub(super) struct RestoreArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
-    /// State to restore: 2026-11-21T10:00 (UTC), 10min, a commit, a branch or a tag
+    /// State to restore: yesterday, 10min, 2026-11-21T10:00+01:00, a commit, a branch or a tag
     #[arg(long, value_name = "TIME|COMMIT")]
     at: String,
     #[command(flatten)]

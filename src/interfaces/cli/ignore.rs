@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{TextTable, print_json, print_line, print_omitted};
+use super::output::{TextTable, print_json, print_line, print_note, print_omitted};
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::services::volumes::commands::IgnoreCommand;
@@ -33,7 +33,12 @@ pub(super) fn run(args: &IgnoreArgs) -> CommandResult<()> {
         .print()?;
     print_omitted(report.more, "more")?;
     match (suggest, report.suggestions.is_empty()) {
-        (false, _) => Ok(()),
+        (false, _) => {
+            if report.local.is_empty() {
+                print_note("No path is local: a .cellfsignore has kept nothing on this node.");
+            }
+            Ok(())
+        }
         (true, true) => print_line("no replicated directory is large and looks generated"),
         (true, false) => print_line(
             "To keep one on each machine: add its name to .cellfsignore, remove it, and generate it again.",

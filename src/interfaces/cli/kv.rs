@@ -27,8 +27,9 @@ pub(super) enum KeyValueSubcommand {
     Get(EntryArgs),
     /// List the entries of all members
     List(OutputArgs),
-    /// Delete an entry of this node
-    Delete {
+    /// Remove an entry of this node
+    #[command(aliases = ["rm", "delete"])]
+    Remove {
         /// The key
         key: String,
         #[command(flatten)]
@@ -52,7 +53,7 @@ pub(super) fn run(command: KeyValueSubcommand) -> CommandResult<()> {
         KeyValueSubcommand::Set { key, value, state } => write(&state, key, Some(value)).map(drop),
         KeyValueSubcommand::Get(args) => get(args),
         KeyValueSubcommand::List(args) => list(&args),
-        KeyValueSubcommand::Delete { key, state } => match write(&state, key.clone(), None)? {
+        KeyValueSubcommand::Remove { key, state } => match write(&state, key.clone(), None)? {
             true => Ok(()),
             false => Err(no_entry("this node", &key)),
         },
@@ -105,5 +106,5 @@ fn list(args: &OutputArgs) -> CommandResult<()> {
         })
         .column("KEY", |(_, (key, _))| key)
         .column("VALUE", |(_, (_, value))| value)
-        .print()
+        .print_or("No node has an entry. To set one: cellfs gossip kv set KEY VALUE")
 }

@@ -8,6 +8,7 @@ use super::output::{
     short_id,
 };
 use super::volume_paths::{PathArgs, resolve_path, resolve_target};
+use crate::base::path::VolumePath;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::copies::commands::{PinCommand, TagsCommand, WhereCommand};
@@ -20,14 +21,16 @@ fn query_placement(args: &PathArgs) -> CommandResult<PlacementReport> {
     client.call(&WhereCommand(what))
 }
 
+pub(super) fn print_local(local: &VolumePath) -> CommandResult<()> {
+    print_line(format!(
+        "{local} stays on this node: a .cellfsignore matched when it was created. It is neither \
+         committed nor sent."
+    ))
+}
+
 fn print_notes(report: &PlacementReport) -> CommandResult<()> {
-    if let Some(local) = &report.local {
-        print_line(format!(
-            "{local} stays on this node: a .cellfsignore matched when it was created. It is neither \
-             committed nor sent."
-        ))?;
-    }
-    print_omitted(report.more, "files more")?;
+    report.local.iter().try_for_each(print_local)?;
+    print_omitted(report.more, "more")?;
     print_names("unreachable", &report.silent)
 }
 
@@ -43,18 +46,21 @@ fn describe_holders(file: &FilePlacement) -> Option<String> {
     each.reduce(|all, next| format!("{all}, {next}"))
 }
 
-pub(super) fn whereabouts(args: &PathArgs) -> CommandResult<()> {
-    let report = query_placement(args)?;
-    if args.show.json {
-        return print_json(&report);
-    }
+pub(super) fn tabulate(report: &PlacementReport) -> TextTable<'_, FilePlacement> {
     TextTable::new(&report.files)
         .column("FILE", |it| &it.path)
         .column("SIZE", |it| format_bytes(it.length))
         .column("NODES", |it| {
             or_text(describe_holders(it), "no reachable node")
         })
-        .print()?;
+}
+
+pub(super) fn whereabouts(args: &PathArgs) -> CommandResult<()> {
+    let report = query_placement(args)?;
+    if args.show.json {
+        return print_json(&report);
+    }
+    tabulate(&report).print()?;
     for file in &report.files {
         if let Some(placement) = &file.placement {
             print_line(format!("{}: {}", file.path, placement.summary))?;
@@ -93,6 +99,12 @@ fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
     let PathRequest { volume, path } = resolve_target(&mut client, &args.path, &args.volume)?;
     let report = client.call(&PinCommand { volume, path, kept })?;
     args.show.print(&report, |it| {
+        if it.files == 0 {
+            let path = args.path.display();
+            return print_line(format!(
+                "There is no large file at {path} now; the rule applies to those that come."
+            ));
+        }
         let files = format_count(it.files, "large file", "large files");
         let (here, all) = (format_bytes(it.bytes_here), format_bytes(it.bytes));
         print_line(format!("{files}, {here} of {all} here"))
@@ -110,9 +122,9 @@ pub(super) fn unpin(args: &PathArgs) -> CommandResult<()> {
 
 pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
     let p = set_rule(args, Some(false))?;
-    let Some(first) = p.stays.first() else {
+    if p.stays.is_empty() {
         return Ok(());
-    };
+    }
     let count = p.stays.len() as u64 + p.stays_more;
     if !args.show.json {
         for it in &p.stays {
@@ -120,7 +132,10 @@ pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
         }
         print_omitted(p.stays_more, "more")?;
     }
-    let what = format!("{count} of {} files stay for now: {}", p.files, first.why);
+    let what = format!(
+        "{} on this node for now",
+        format_count(count, "file stays", "files stay")
+    );
     Err(CommandError::failed(what)
         .hint("the node drops them automatically once that is safe; to keep them: cellfs pin PATH"))
 }

@@ -180,7 +180,7 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     }
     let local_paths = state.call(&StatusCommand)?.volumes;
     let local_paths: u64 = local_paths.iter().map(|it| it.local).sum();
-    stop_node(&dir, |client| match force {
+    stop_node(state, |client| match force {
         true => client.call(&LeaveCommand { force }),
         false => show_progress_during(state, None, || client.call(&LeaveCommand { force })),
     })?;

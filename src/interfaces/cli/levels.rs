@@ -10,6 +10,7 @@ use super::output::{TextTable, print_json, print_line, print_note, sanitize, sho
 use super::volume_paths::{PathArgs, resolve_path};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use crate::base::path::VolumePath;
+use crate::base::readable::format_count;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::levels::commands::{LocateCommand, SyncCommand};
 use crate::services::levels::reports::ReplicaReport;
@@ -19,8 +20,8 @@ pub(super) struct SyncArgs {
     /// File or directory whose large files must arrive too [default: the whole volume]
     path: Option<PathBuf>,
     /// The nodes that must have the writes on disk: a number, quorum or all
-    #[arg(long, value_name = "LEVEL", default_value = "all", value_parser = ConsistencyLevel::parse_for_folder)]
-    on: ConsistencyLevel,
+    #[arg(long, alias = "on", value_name = "LEVEL", default_value = "all", value_parser = parse_level)]
+    level: ConsistencyLevel,
     /// Give up after this long; the writes stay and go on spreading
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
     timeout: Duration,
@@ -28,6 +29,16 @@ pub(super) struct SyncArgs {
     volume: VolumeArgs,
     #[command(flatten)]
     show: OutputArgs,
+}
+
+/// Parses `--level`. People often try the name of a node.
+pub(super) fn parse_level(text: &str) -> Result<ConsistencyLevel, String> {
+    ConsistencyLevel::parse_for_folder(text).map_err(|why| {
+        format!(
+            "{why}.\nHint: a level counts nodes and names none. To wait for one other node: --level 2. \
+             To see whether a certain node has a file: cellfs info PATH"
+        )
+    })
 }
 
 pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
@@ -39,7 +50,7 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
         of.path = VolumePath::default();
     }
     let demand = ConsistencyDemand {
-        level: args.on,
+        level: args.level,
         timeout: args.timeout,
     };
     let mut shown = String::new();
@@ -53,7 +64,8 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
     if args.show.json {
         print_json(&report)?;
     } else if report.reached {
-        print_line(format!("durable on {} of {}", report.durable, report.nodes))?;
+        let nodes = format_count(report.nodes as u64, "node", "nodes");
+        print_line(format!("durable on {} of {nodes}", report.durable))?;
     }
     let hint = "run the command again, or with a longer --timeout; cellfs status shows the nodes";
     require_level(&report, hint)

@@ -18,7 +18,11 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
         .column("VOLUME", |it| &it.volume)
         .column("PACKS", |it| change(it.before.packs, it.after.packs))
         .column("OBJECTS", |it| change(it.before.objects, it.after.objects))
-        .column("BYTES", |it| change(it.before.bytes, it.after.bytes))
+        .column("SIZE", |it| {
+            [it.before.bytes, it.after.bytes]
+                .map(format_bytes)
+                .join(" -> ")
+        })
         .column("SECONDS", |it| format!("{:.1}", it.seconds))
         .column("LARGE FILES FREED", |it| {
             format_bytes(it.expiry.freed.bytes)

@@ -29,6 +29,7 @@ pub(super) enum MirrorSubcommand {
     /// Keep the commits that a forced push dropped on the server; with --push they are sent again
     Overrule(ResolveMirrorArgs),
     /// Stop using a mirror; both sides keep their commits
+    #[command(aliases = ["rm", "delete"])]
     Remove {
         /// The mirror's id or URL
         mirror: String,
@@ -161,7 +162,7 @@ pub(super) fn print_mirrors(mirrors: &[MirrorStatus]) -> CommandResult<()> {
         .optional("NODE", |it| it.node.as_ref())
         .optional("COMMIT", |it| it.commit.as_deref().map(short_id))
         .column("URL", |it| &it.url)
-        .print()?;
+        .print_or("There are no mirrors. To add one: cellfs mirror add URL --push")?;
     for mirror in mirrors {
         if let Some(message) = &mirror.message {
             print_line(format!("mirror {}: {message}", mirror.id))?;

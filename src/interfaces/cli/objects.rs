@@ -5,7 +5,7 @@
 //! and durable ([`super::atomic_file`]). The module runs no threads.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -13,13 +13,16 @@ use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::atomic_file::AtomicOutputFile;
-use super::levels::{describe_progress, require_level};
+use super::import;
+use super::levels::{describe_progress, parse_level, require_level};
 use super::output::{
     TextTable, format_time, note_names, print_json, print_line, print_note, print_raw,
 };
 use super::paths::quoted;
+use crate::base::calendar::format_utc;
 use crate::base::cid::Cid;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
+use crate::base::readable::format_bytes;
 use crate::base::sha256::Sha256Hasher;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -62,8 +65,8 @@ pub(super) fn open(path: &Path) -> CommandResult<File> {
 #[derive(Debug, Args)]
 struct ObjectWaitArgs {
     /// Return once these nodes have the change on disk: a number, quorum or all [default: this node]
-    #[arg(long, value_name = "LEVEL", value_parser = ConsistencyLevel::parse_for_folder)]
-    on: Option<ConsistencyLevel>,
+    #[arg(long, alias = "on", value_name = "LEVEL", value_parser = parse_level)]
+    level: Option<ConsistencyLevel>,
     /// Give up waiting for --on after this long; the change stays and goes on spreading
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_timeout)]
     timeout: Duration,
@@ -81,7 +84,7 @@ pub(super) struct AddArgs {
     state: StateArgs,
 }
 
-pub(super) fn add(args: &AddArgs) -> CommandResult<()> {
+fn add(args: &AddArgs) -> CommandResult<()> {
     let volume = args.volume.name()?;
     let (command, mut client) = (AddCommand { volume }, args.state.connect()?);
     let added = match args.file.as_os_str() == STANDARD {
@@ -89,7 +92,7 @@ pub(super) fn add(args: &AddArgs) -> CommandResult<()> {
         false => client.upload(&command, &mut open(&args.file)?)?,
     };
     print_line(added.id)?;
-    if args.wait.on.is_none() {
+    if args.wait.level.is_none() {
         return Ok(());
     }
     let object = args.volume.object(added.id)?;
@@ -107,7 +110,7 @@ fn change_object(
     const ROUND: Duration = Duration::from_secs(5);
     let deadline = Instant::now() + wait.timeout;
     loop {
-        let level = wait.on.unwrap_or_default();
+        let level = wait.level.unwrap_or_default();
         let timeout = ROUND.min(deadline.saturating_duration_since(Instant::now()));
         let report = client.call(&ChangeObjectCommand {
             object: object.clone(),
@@ -124,19 +127,29 @@ fn change_object(
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ObjectSubcommand {
+    /// Store a file's content outside the folder and print the content id
+    Add(AddArgs),
+    /// Write the content with the given id to a file
+    Get(GetArgs),
+    /// Store the content of every file below a directory
+    Import(import::ImportArgs),
     /// Show the length, the kind and the locally stored amount
     Stat(StatArgs),
     /// List the objects that were added on any node
     List(ListArgs),
-    /// Delete an object on all nodes
-    Rm(RemoveArgs),
+    /// Remove an object from all nodes
+    #[command(aliases = ["rm", "delete"])]
+    Remove(RemoveArgs),
 }
 
 pub(super) fn run(command: ObjectSubcommand) -> CommandResult<()> {
     match command {
         ObjectSubcommand::Stat(args) => stat(&args),
         ObjectSubcommand::List(args) => list(&args),
-        ObjectSubcommand::Rm(args) => remove(&args),
+        ObjectSubcommand::Add(args) => add(&args),
+        ObjectSubcommand::Get(args) => get(&args),
+        ObjectSubcommand::Import(args) => import::run(&args),
+        ObjectSubcommand::Remove(args) => remove(&args),
     }
 }
 
@@ -170,19 +183,30 @@ pub(super) struct ListArgs {
     show: OutputArgs,
 }
 
+/// Scripts read the list, so only a terminal gets local times.
+fn format_listed_time(seconds: impl TryInto<i64>) -> String {
+    match io::stdout().is_terminal() {
+        true => format_time(seconds),
+        false => format_utc(seconds.try_into().unwrap_or(i64::MAX)),
+    }
+}
+
 fn list(args: &ListArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let (mut all, mut after) = (ObjectPage::default(), None);
     loop {
         let volume = args.volume.name()?;
         let page = client.call(&ListObjectsCommand { volume, after })?;
+        if after.is_none() && page.objects.is_empty() && !args.show.json {
+            print_note("There are no objects. To store one: cellfs object add FILE");
+        }
         after = page.objects.last().map(|object| object.id);
         all.silent.extend(page.silent);
         if args.show.json {
             all.objects.extend(page.objects);
         } else {
             for CatalogObject { id, length, time } in page.objects {
-                print_raw(format!("{id}\t{length}\t{}", format_time(time)))?;
+                print_raw(format!("{id}\t{length}\t{}", format_listed_time(time)))?;
             }
         }
         if !page.more {
@@ -284,7 +308,7 @@ fn already_exists_error(out: &Path) -> CommandError {
     CommandError::failed(format!("{} already exists", quoted(out))).hint("to replace it: --force")
 }
 
-pub(super) fn get(args: &GetArgs) -> CommandResult<()> {
+fn get(args: &GetArgs) -> CommandResult<()> {
     let what = GetCommand(args.volume.object(args.id)?);
     let mut client = args.state.connect()?;
     if args.out.as_os_str() == STANDARD {
@@ -324,7 +348,7 @@ fn stat(args: &StatArgs) -> CommandResult<()> {
     }
     let here = match o.length_here {
         n if n == o.length => "all".to_owned(),
-        n => format!("{n} of {} bytes", o.length),
+        n => format!("{} of {}", format_bytes(n), format_bytes(o.length)),
     };
     let mut rows = vec![
         ("id", o.id.to_string()),

@@ -5,15 +5,57 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
+use clap::builder::styling::AnsiColor;
 use serde::Serialize;
 
-use crate::base::calendar::format_utc;
+use crate::base::calendar::format_local;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 
 /// Erases the current line of a terminal, for progress that is redrawn in place.
 pub(super) const CLEAR_LINE: &str = "\r\x1b[2K";
+
+/// What a colour says about a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tone {
+    Good,
+    Notice,
+    Bad,
+}
+
+impl Tone {
+    /// Returns the text without control characters, and coloured if standard output shows colours.
+    pub(super) fn for_stdout(self, text: &str) -> String {
+        self.paint(text, &io::stdout())
+    }
+
+    pub(super) fn for_stderr(self, text: &str) -> String {
+        self.paint(text, &io::stderr())
+    }
+
+    fn paint(self, text: &str, stream: &impl IsTerminal) -> String {
+        let style = match self {
+            _ if !shows_colours(stream) => return sanitize(text),
+            Self::Good => AnsiColor::Green.on_default(),
+            Self::Notice => AnsiColor::Yellow.on_default(),
+            Self::Bad => AnsiColor::Red.on_default(),
+        };
+        format!("{style}{}{style:#}", sanitize(text))
+    }
+
+    /// Prints a line whose label has the colour.
+    pub(super) fn print(self, label: &str, rest: &str) -> CommandResult<()> {
+        print_raw(self.for_stdout(label) + &sanitize(rest))
+    }
+}
+
+/// Returns whether a stream is a terminal whose user has not switched colours off.
+pub(super) fn shows_colours(stream: &impl IsTerminal) -> bool {
+    stream.is_terminal()
+        && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty())
+        && std::env::var_os("TERM").is_none_or(|it| it != "dumb")
+}
 
 /// Prints a line as it is.
 pub(super) fn print_raw(text: impl Display) -> CommandResult<()> {
@@ -134,6 +176,14 @@ impl<'a, R> TextTable<'a, R> {
         self.print_after("")
     }
 
+    /// Prints the table, or else a sentence. That goes to standard error, because scripts test for empty output.
+    pub(super) fn print_or(self, when_empty: &str) -> CommandResult<()> {
+        if self.rows.is_empty() {
+            print_note(when_empty);
+        }
+        self.print()
+    }
+
     /// Prints the table after an empty line.
     pub(super) fn print_as_section(self) -> CommandResult<()> {
         self.print_after("\n")
@@ -169,9 +219,9 @@ pub(super) fn short_id(id: &str) -> String {
     id.chars().take(10).collect()
 }
 
-/// Formats Unix seconds in UTC.
+/// Formats Unix seconds in the machine's time zone.
 pub(super) fn format_time(seconds: impl TryInto<i64>) -> String {
-    format_utc(seconds.try_into().unwrap_or(i64::MAX))
+    format_local(seconds.try_into().unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

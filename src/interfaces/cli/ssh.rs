@@ -116,7 +116,7 @@ fn print_keys(report: &SshKeyReport) -> CommandResult<()> {
         .column("TOKEN", |it| or_text(it.token.as_ref(), "(--ssh-key)"))
         .column("STATE", |it| if it.valid { "valid" } else { "void" })
         .column("COMMENT", |it| &it.key.comment)
-        .print()
+        .print_or("There are no keys. To add one: cellfs ssh add-key TOKEN FILE")
 }
 
 fn print_authorized_keys(socket: &Path) -> CommandResult<()> {

@@ -6,14 +6,14 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::configuration::NodeArgs;
+use super::configuration::{NodeArgs, StartSettings};
 use super::output::{or_text, print_note, print_raw};
 use super::paths::lexical;
+use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
 use super::{logging, mount_point};
 use crate::base::config::NodeOptions;
@@ -94,7 +94,12 @@ fn start(
     mount: &[String],
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
-    let (mut options, names_volume) = args.options(dir, mount)?;
+    let StartSettings {
+        mut options,
+        names_volume,
+        given,
+        remembered,
+    } = args.settings(dir, mount)?;
     if std::env::var_os(CHECKS_SETTINGS).is_some() {
         if let Some(files) = &options.tls {
             http::load_tls(&files.cert, &files.key)?;
@@ -104,7 +109,15 @@ fn start(
     if takes_over() {
         // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
         options.dir = None;
-        return run_after_restart(options, process);
+        return run_after_restart(options, remembered, process);
+    }
+    let adds_to_running =
+        !args.detached && !args.foreground && (options.dir.is_some() || !options.join.is_empty());
+    if adds_to_running
+        && !given.is_empty()
+        && let Some(mut client) = ControlClient::try_connect(&options.state)?
+    {
+        refuse_ignored(&mut client, &given)?;
     }
     if !options.join.is_empty() && !args.detached && !args.foreground {
         let is_served = reconnect_running_node(&options)?;
@@ -126,14 +139,9 @@ fn start(
         options.dir = Some(dir);
     }
     if args.detached {
-        return run_detached(options, args.joining.yes.clone(), process);
+        return run_detached(options, args.joining.yes.clone(), remembered, process);
     }
     if let Some(client) = ControlClient::try_connect(&options.state)? {
-        if args.network.before_accept.is_some() && options.dir.is_some() && !args.foreground {
-            print_note(
-                "--before-accept applies when a node starts; the running node keeps its setting",
-            );
-        }
         return attach_to_running(client, options, names_volume, args.foreground);
     }
     if !args.foreground {
@@ -145,10 +153,12 @@ fn start(
             .dir
             .as_ref()
             .and_then(|_| wait_for_node(&options.state));
-        return attach_to_running(rival.ok_or(failure)?, options, names_volume, false);
+        let mut rival = rival.ok_or(failure)?;
+        refuse_ignored(&mut rival, &given)?;
+        return attach_to_running(rival, options, names_volume, false);
     }
     logging::start(&options)?;
-    let screen = Arc::new(StartupScreen::for_foreground_node());
+    let screen = remembered.store_when_ready(StartupScreen::for_foreground_node());
     let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
     run(options, readiness, process)
 }
@@ -248,7 +258,11 @@ fn run(
 }
 
 /// Runs the node after a restart. No starter is waiting, so events go to the log.
-fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
+fn run_after_restart(
+    options: NodeOptions,
+    remembered: RememberedFlags,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
     struct LoggingStartupListener;
     impl StartupListener for LoggingStartupListener {
         fn notify(&self, event: &StartupEvent) {
@@ -265,7 +279,8 @@ fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> Comma
     }
     logging::start(&options)?;
     leave_working_dir()?;
-    let readiness = ReadinessReporter::new(Arc::new(LoggingStartupListener), None);
+    let readiness =
+        ReadinessReporter::new(remembered.store_when_ready(LoggingStartupListener), None);
     run(options, readiness, process)
 }
 
@@ -273,11 +288,12 @@ fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> Comma
 fn run_detached(
     options: NodeOptions,
     yes: Option<String>,
+    remembered: RememberedFlags,
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let pipe = StartupPipe::from_stdin()
         .map_err(|e| CommandError::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
-    let readiness = ReadinessReporter::new(Arc::new(pipe), yes);
+    let readiness = ReadinessReporter::new(remembered.store_when_ready(pipe), yes);
     let report = |failure: &CommandError| readiness.failed(failure.clone());
     logging::start(&options).inspect_err(report)?;
     // `setsid` fails only for a process group leader, and a new child is never a leader.

@@ -5,8 +5,11 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::output::{CLEAR_LINE, confirm, or_text, print_line, print_note, print_raw};
+use super::output::{
+    CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw, sanitize,
+};
 use super::paths::quoted;
+use crate::base::config::VOLUME;
 use crate::base::readable::format_bytes;
 use crate::base::sync::lock;
 use crate::control::failure::CommandResult;
@@ -147,17 +150,51 @@ fn remove_secrets(ready: &ReadyInfo) -> ReadyInfo {
     }
 }
 
-/// Prints the node id, the join command and, last, the git URL.
+/// Returns the command with which another machine gets the same folder.
+fn describe_join(ready: &ReadyInfo) -> Option<String> {
+    let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
+    let volume = (ready.url.as_deref()).and_then(|it| it.rsplit('/').next()?.strip_suffix(".git"));
+    let flag = or_text(
+        volume
+            .filter(|it| *it != VOLUME)
+            .map(|it| format!(" --volume {it}")),
+        "",
+    );
+    Some(format!(
+        "cellfs mount {dir}{flag} --join {}",
+        ready.join.as_ref()?
+    ))
+}
+
+/// Says on a terminal what has happened and what to do next. Scripts get labelled lines: the node id, the
+/// join command and, last, the git URL.
 pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
-    print_line(format!("node {}", ready.node))?;
-    if let Some(ticket) = &ready.join {
-        let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
-        print_raw(format!("join cellfs mount {dir} --join {ticket}"))?;
+    let join = describe_join(ready);
+    if !io::stdout().is_terminal() {
+        print_line(format!("node {}", ready.node))?;
+        join.iter()
+            .try_for_each(|it| print_raw(format!("join {it}")))?;
+        return ready
+            .url
+            .iter()
+            .try_for_each(|it| print_line(format!("git {it}")));
+    }
+    match &ready.dir {
+        Some(dir) => Tone::Good.print("Mounted", &format!(" {}.", dir.display()))?,
+        None => Tone::Good.print("The node is running.", "")?,
+    }
+    if let Some(join) = join {
+        print_raw(format!(
+            "\nTo get the same folder on another machine, run there:\n  {join}"
+        ))?;
     }
     if let Some(url) = &ready.url {
-        print_line(format!("git {url}"))?;
+        print_raw(format!(
+            "\nTo clone it with git:\n  git clone {}",
+            sanitize(url)
+        ))?;
     }
-    Ok(())
+    print_raw("\nTo see how things stand: cellfs status, or cellfs web")
 }
 
 #[cfg(test)]

@@ -3,22 +3,28 @@
 mod follow;
 
 use std::fmt::Display;
+use std::path::PathBuf;
 
 use clap::Args;
 
 use super::args::OutputArgs;
 use super::mirrors::print_mirrors;
 use super::output::{
-    TextTable, format_time, or_text, print_json, print_json_list, print_line, short_id,
+    TextTable, Tone, format_time, or_text, print_json, print_json_list, print_line, short_id,
 };
+use super::paths::quoted;
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
+use crate::base::clock;
 use crate::base::jobs::JobReport;
 use crate::base::readable::{format_bytes, format_count};
+use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::services::handover::reports::HealthColor;
 use crate::services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
-use crate::services::health::reports::{HealthReport, NodeStatus, VolumeStatus};
+use crate::services::health::reports::{HealthReport, NodeStatus, TrafficReport, VolumeStatus};
+use crate::services::health::summary::summarize;
+use crate::services::history::commands::ConflictsCommand;
 use crate::services::replication::reports::PeerStatus;
 
 #[derive(Debug, Args)]
@@ -32,11 +38,21 @@ pub(super) struct StatusArgs {
     /// List the background jobs with their state, last run and last error
     #[arg(long, conflicts_with_all = ["follow", "check"])]
     jobs: bool,
+    /// Also show ids, addresses and the state of each volume
+    #[arg(short, long)]
+    verbose: bool,
+    /// Catches a guess
+    #[arg(hide = true)]
+    path: Option<PathBuf>,
     #[command(flatten)]
     show: OutputArgs,
 }
 
 pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
+    if let Some(path) = &args.path {
+        let hint = format!("for one file or directory: cellfs info {}", quoted(path));
+        return Err(CommandError::usage("status describes the whole node").hint(hint));
+    }
     let mut client = args.show.connect()?;
     if args.follow {
         return follow::follow(client);
@@ -51,96 +67,161 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
     if args.show.json {
         return print_json(&status);
     }
-    print_node(&status)?;
     // A node of an earlier release does not know the command.
-    if let Ok(report) = client.call(&TrafficCommand::Progress) {
-        if report.limits.upload.or(report.limits.download).is_some() {
-            print_fact("rate", describe_limits(report.limits))?;
-        }
-        for sentence in describe_backlogs(&report) {
-            print_fact("transfer", sentence)?;
-        }
+    let traffic = client.call(&TrafficCommand::Progress).unwrap_or_default();
+    let summary = summarize(&status, &traffic, clock::now_ms() / 1000);
+    let tone = if summary.is_settled {
+        Tone::Good
+    } else {
+        Tone::Notice
+    };
+    tone.print(&format!("{}.", summary.sentence), "")?;
+    print_conflicts(&mut client, &status)?;
+    print_problems(&status)?;
+    print_transfers(&status, &traffic)?;
+    if args.verbose {
+        print_internals(&status)?;
     }
-    print_downloads(&status)?;
-    print_tables(&status)
+    print_tables(&status, args.verbose)
 }
 
 fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
-    print_line(format!("{label:<8} {text}"))
+    print_line(format!("{label}: {text}"))
 }
 
-fn print_node(status: &NodeStatus) -> CommandResult<()> {
-    print_fact("node", format!("{} ({})", status.node, status.name))?;
-    print_fact("cell", &status.cell)?;
-    print_fact("listen", &status.listen)?;
-    let process = format!("{}, cellfs {}", status.pid, status.version);
-    print_fact("process", process)?;
-    if let Some(free) = status.free_bytes {
-        print_fact("disk", format!("{} free", format_bytes(free)))?;
-    }
-    for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|it| it.local > 0) {
-        let paths = format_count(*local, "path stays", "paths stay");
-        let text = format!("volume {name}: {paths} on this node; see cellfs ignore");
-        print_fact("local", text)?;
-    }
-    let mut notes = status.copies.iter().flat_map(|it| &it.notes);
-    notes.try_for_each(|it| print_fact("copies", it))?;
-    (status.repairs.iter()).try_for_each(|it| print_fact("scrub", it))?;
-    (status.warnings.iter()).try_for_each(|it| print_fact("warning", it))
-}
-
-fn print_downloads(status: &NodeStatus) -> CommandResult<()> {
-    for volume in &status.volumes {
-        if let Some(fetch) = &volume.sync {
-            let (what, from) = (describe_fetch(fetch, None), short_id(&fetch.from));
-            print_fact("syncing", format!("{}: {what} from {from}", volume.name))?;
+fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandResult<()> {
+    for VolumeStatus { name, .. } in &status.volumes {
+        let count_only = ConflictsCommand {
+            volume: name.parse().ok(),
+            skip: u64::MAX,
+            ..ConflictsCommand::default()
+        };
+        let flag = match status.volumes.len() {
+            1 => String::new(),
+            _ => format!(" --volume {name}"),
+        };
+        match client.call(&count_only).map(|page| page.total) {
+            Ok(0) => {}
+            Ok(total) => {
+                let count = format_count(total, "conflict", "conflicts");
+                Tone::Notice.print(&count, &format!(" to resolve; see: cellfs conflicts{flag}"))?;
+            }
+            Err(why) => warn(&format!("volume {name}: cannot count the conflicts: {why}"))?,
         }
     }
-    let Some(t) = status.transfer.as_ref().filter(|t| t.files + t.waiting > 0) else {
-        return Ok(());
-    };
-    let left = t.seconds_left.map(|s| format!(", {s} s left"));
-    print_line(format!(
-        "fetching {} large files, {} wait: {} lack, {}/s from {} nodes{}",
-        t.files,
-        t.waiting,
-        format_bytes(t.bytes_left),
-        format_bytes(t.rate),
-        t.from.iter().filter(|f| f.rate > 0).count(),
-        left.unwrap_or_default(),
-    ))?;
-    t.stuck.iter().try_for_each(|why| print_fact("stuck", why))
+    Ok(())
 }
 
-fn print_tables(status: &NodeStatus) -> CommandResult<()> {
+fn warn(text: &str) -> CommandResult<()> {
+    Tone::Notice.print("Warning: ", text)
+}
+
+fn print_problems(status: &NodeStatus) -> CommandResult<()> {
+    for volume in status.volumes.iter().filter(|it| it.journal != "ok") {
+        warn(&format!(
+            "volume {}: the journal is {}",
+            volume.name, volume.journal
+        ))?;
+    }
+    status.warnings.iter().try_for_each(|it| warn(it))?;
+    (status.repairs.iter()).try_for_each(|it| print_fact("Repair", it))?;
+    let mut notes = status.copies.iter().flat_map(|it| &it.notes);
+    notes.try_for_each(|it| print_fact("Copies", it))?;
+    for VolumeStatus { name, local, .. } in status.volumes.iter().filter(|it| it.local > 0) {
+        let paths = format_count(*local, "path stays", "paths stay");
+        print_fact(
+            "Local",
+            format!("volume {name}: {paths} on this node; see: cellfs volume ignore"),
+        )?;
+    }
+    Ok(())
+}
+
+fn print_transfers(status: &NodeStatus, traffic: &TrafficReport) -> CommandResult<()> {
+    if traffic.limits.upload.or(traffic.limits.download).is_some() {
+        print_fact("Limits", describe_limits(traffic.limits))?;
+    }
+    (describe_backlogs(traffic).iter()).try_for_each(|it| print_fact("Transfer", it))?;
+    for volume in &status.volumes {
+        if let Some(fetch) = &volume.sync {
+            let (what, from) = (describe_fetch(fetch, None), name_peer(&fetch.from, status));
+            print_fact(
+                "Transfer",
+                format!("volume {} from {from}: {what}", volume.name),
+            )?;
+        }
+    }
+    let mut stuck = status.transfer.iter().flat_map(|it| &it.stuck);
+    stuck.try_for_each(|why| warn(why))
+}
+
+fn name_peer(node: &str, status: &NodeStatus) -> String {
+    let peer = status.peers.iter().find(|it| it.node == node);
+    peer.map_or_else(|| short_id(node), |it| it.name.clone())
+}
+
+fn print_internals(status: &NodeStatus) -> CommandResult<()> {
+    let facts = [
+        ("node", format!("{} ({})", status.node, status.name)),
+        ("cell", status.cell.clone()),
+        ("listen", status.listen.clone()),
+        (
+            "process",
+            format!("{}, cellfs {}", status.pid, status.version),
+        ),
+        ("state", status.state.display().to_string()),
+        (
+            "disk",
+            or_text(status.free_bytes.map(format_bytes), "?") + " free",
+        ),
+    ];
+    let table = TextTable::new(&facts).column("", |(label, _)| label);
+    table.column("", |(_, text)| text).print_as_section()?;
     TextTable::new(&status.volumes)
         .column("VOLUME", |it| &it.name)
         .column("VIEW", |it| or_text(it.view.as_deref().map(short_id), "-"))
         .column("HEADS", |it| it.heads.len())
         .column("DIRTY", |it| it.dirty)
-        .column("BEHIND", |it| it.behind)
+        .column("TO FETCH", |it| it.behind)
         .column("JOURNAL", |it| &it.journal)
-        .print_as_section()?;
+        .print_as_section()
+}
+
+fn print_tables(status: &NodeStatus, is_verbose: bool) -> CommandResult<()> {
+    let mut peers = status.peers.clone();
+    peers.retain(|it| is_verbose || !matches!(it.state.as_str(), "left" | "forgotten"));
+    let mut table = TextTable::new(&peers)
+        .column("NODE", |it| &it.name)
+        .column("STATE", |it| match it.state.as_str() {
+            // The node has not yet noticed that the peer is gone, or hears of it only through others.
+            "alive" if it.path.is_none() => "not connected",
+            "alive" => "reachable",
+            other => other,
+        })
+        .column("LACKS", |it| match it.lag {
+            None => "?".to_owned(),
+            Some(0) => "no change".to_owned(),
+            Some(lag) => format_count(lag, "change", "changes"),
+        })
+        .optional("PATH", |it| describe_path(it, &status.peers))
+        .optional("ROUND TRIP", |it| it.rtt_ms.map(|ms| format!("{ms} ms")));
+    if is_verbose {
+        table = (table.column("ID", |it| short_id(&it.node)))
+            .optional("ADDRESS", |it| it.addr.as_ref())
+            .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
+            .column("VERSION", |it| or_text(it.version.as_ref(), "?"));
+    }
+    table.print_as_section()?;
     let describe_mode = |read_only| if read_only { "read-only" } else { "read-write" };
     TextTable::new(&status.mounts)
-        .column("MOUNT", |it| it.dir.display())
+        .column("FOLDER", |it| it.dir.display())
         .column("VOLUME", |it| &it.volume)
         .column("", |it| describe_mode(it.read_only))
         .print_as_section()?;
-    TextTable::new(&status.peers)
-        .column("PEER", |it| short_id(&it.node))
-        .column("NAME", |it| &it.name)
-        .column("STATE", |it| &it.state)
-        .optional("ADDRESS", |it| it.addr.as_ref())
-        .optional("PATH", |it| describe_path(it, &status.peers))
-        .optional("RTT", |it| it.rtt_ms.map(|ms| format!("{ms} ms")))
-        .column("BEHIND", |it| or_text(it.lag, "?"))
-        .column("FREE", |it| or_text(it.free_bytes.map(format_bytes), "?"))
-        .column("VERSION", |it| or_text(it.version.as_ref(), "?"))
-        .print_as_section()?;
-    if !status.mirrors.is_empty() {
-        print_line("")?;
+    if status.mirrors.is_empty() {
+        return Ok(());
     }
+    print_line("")?;
     print_mirrors(&status.mirrors)
 }
 
@@ -187,12 +268,20 @@ fn print_health(report: &HealthReport, json: bool) -> CommandResult<()> {
     if json {
         print_json(report)?;
     } else {
-        print_line(color)?;
+        tone_of(report.status).print(color, "")?;
         for reason in &report.reasons {
-            print_line(format!("  {:<6}  {}", reason.status.name(), reason.message))?;
+            tone_of(reason.status).print("  - ", &reason.message)?;
         }
     }
     exit_with(report.status, "the node is")
+}
+
+pub(super) fn tone_of(color: HealthColor) -> Tone {
+    match color {
+        HealthColor::Green => Tone::Good,
+        HealthColor::Yellow => Tone::Notice,
+        HealthColor::Red => Tone::Bad,
+    }
 }
 
 /// Fails with the exit code of a color, unless it is green. The message is `subject` and the color.

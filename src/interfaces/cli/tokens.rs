@@ -25,7 +25,8 @@ pub(super) enum TokenSubcommand {
     /// List the tokens, without their secrets
     List(OutputArgs),
     /// Revoke a token on all nodes
-    Revoke {
+    #[command(aliases = ["revoke", "rm", "delete"])]
+    Remove {
         /// The token's name
         name: String,
         #[command(flatten)]
@@ -101,7 +102,7 @@ pub(super) fn run(command: TokenSubcommand) -> CommandResult<()> {
     match command {
         TokenSubcommand::Create(args) => create(&args),
         TokenSubcommand::List(show) => list(&show),
-        TokenSubcommand::Revoke { name, show } => revoke(name, &show),
+        TokenSubcommand::Remove { name, show } => revoke(name, &show),
     }
 }
 
@@ -159,5 +160,5 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
             or_text(it.expires.map(format_time), "never")
         })
         .column("STATE", |it| &it.state)
-        .print()
+        .print_or("There are no tokens. To make one: cellfs token create NAME")
 }

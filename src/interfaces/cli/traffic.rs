@@ -5,7 +5,7 @@ use clap::Args;
 use super::args::OutputArgs;
 use super::output::{or_text, print_line};
 use crate::base::rate_limits::{RateLimits, parse_rate_limit};
-use crate::base::readable::{format_bytes, format_count};
+use crate::base::readable::{format_bytes, format_count, format_seconds};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::TrafficCommand;
 use crate::services::health::reports::TrafficReport;
@@ -86,10 +86,10 @@ fn describe_backlog(backlog: &Backlog) -> String {
         text += &format!(" and {files}");
     }
     if backlog.rate > 0 && backlog.bytes_left > 0 {
-        let seconds = backlog.bytes_left.div_ceil(backlog.rate);
+        let time = format_seconds(backlog.bytes_left.div_ceil(backlog.rate));
         let bound = or_text(backlog.more_may_follow.then_some("at least "), "");
         let rate = format_bytes(backlog.rate);
-        text += &format!(", {rate}/s, {bound}{seconds} s left");
+        text += &format!(", {rate}/s, {bound}{time} left");
     }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
     text

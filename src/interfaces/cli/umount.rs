@@ -1,5 +1,6 @@
 //! `cellfs umount`, and waiting for the end of a node.
 
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::StateArgs;
 use super::mount_point::{canonical_mount_point, detach_dead_mount, is_cellfs_mount, is_dead};
+use super::output::print_note;
 use super::paths::quoted;
 use crate::base::container::log_hint;
 use crate::control::client::ControlClient;
@@ -25,6 +27,7 @@ const EXIT_TIMEOUT: Timespec = Timespec {
 };
 
 #[derive(Debug, Args)]
+#[command(override_usage = "cellfs umount <DIR>\n       cellfs umount --all")]
 pub(super) struct UmountArgs {
     /// Folder to unmount
     #[arg(value_name = "DIR", required_unless_present = "all")]
@@ -39,12 +42,17 @@ pub(super) struct UmountArgs {
 pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let Some(dir) = &args.dir else {
-        return stop_node(&state, |client| client.call(&ShutdownCommand));
+        return stop(&args.state);
     };
     let dir = canonical_mount_point(dir);
     let refused = match ControlClient::try_connect(&state)? {
         Some(mut client) => match client.call(&DetachCommand { dir: dir.clone() }) {
-            Ok(()) => return Ok(()),
+            Ok(()) => {
+                if io::stderr().is_terminal() {
+                    print_note("The node keeps running and syncing. To stop it: cellfs node stop");
+                }
+                return Ok(());
+            }
             Err(failure) => failure,
         },
         None if is_cellfs_mount(&dir) => {
@@ -65,12 +73,16 @@ pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
     Ok(())
 }
 
+pub(super) fn stop(state: &StateArgs) -> CommandResult<()> {
+    stop_node(state, |client| client.call(&ShutdownCommand))
+}
+
 /// Makes a request that stops the node, and waits until the node's process has ended.
 pub(super) fn stop_node(
-    state: &Path,
+    state: &StateArgs,
     request: impl FnOnce(&mut ControlClient) -> CommandResult<()>,
 ) -> CommandResult<()> {
-    let mut client = ControlClient::connect(state)?;
+    let (mut client, state) = (state.connect()?, &state.dir());
     let pid = StateLock::holder(state).filter(|pid| *pid != std::process::id());
     let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());

@@ -85,6 +85,14 @@ pub(super) fn resolve_path(
     Ok(PathRequest { volume, path })
 }
 
+/// Returns the volume for a command without a path: that of `--volume`, or else of the current directory.
+pub(super) fn select_volume(
+    client: &mut ControlClient,
+    volume: &VolumeArgs,
+) -> CommandResult<Option<VolumeName>> {
+    Ok(resolve_path(client, Path::new("."), volume)?.volume)
+}
+
 /// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path
 /// that names something outside every folder, because the volume's path of that name is another one.
 pub(super) fn resolve_target(

@@ -295,6 +295,9 @@ fn refused(dir: &Path, e: &io::Error) -> CommandError {
             (true, false) => "mounting needs the capability CAP_SYS_ADMIN and access to /dev/fuse",
             (false, true) => "ordinary users need fusermount3, from the package fuse3. A container \
                 also needs --device /dev/fuse --cap-add SYS_ADMIN; without them, use: cellfs serve --checkout DIR",
+            (false, false) if rustix::fs::access("/dev/fuse", rustix::fs::Access::WRITE_OK).is_err() => {
+                "this user may not open /dev/fuse; as root, run: modprobe fuse; chmod 666 /dev/fuse"
+            }
             (false, false) => "ordinary users need fusermount3: apt-get install fuse3",
         })
 }

@@ -191,6 +191,7 @@ struct TransferTestNode {
     transfers: TransferService,
     stop: CancellationToken,
     running: tokio::task::JoinHandle<()>,
+    has_tcp: bool,
     asked: Arc<AtomicU64>,
     server: Arc<TestChunkServer>,
 }
@@ -236,7 +237,7 @@ impl TransferTestNode {
                 .unwrap();
         tokio::spawn(async move { while events.recv().await.is_some() {} });
         // If the TCP port is taken, transfers fall back to QUIC.
-        let _has_tcp = peers.open_tcp().await;
+        let has_tcp = peers.open_tcp().await;
         let stop = CancellationToken::new();
         let running = tokio::spawn(transfers.clone().run(peers.clone(), stop.clone()));
         Self {
@@ -247,6 +248,7 @@ impl TransferTestNode {
             transfers,
             stop,
             running,
+            has_tcp,
             asked,
             server,
         }
@@ -262,6 +264,14 @@ impl TransferTestNode {
     async fn stop_and_start(self) -> Self {
         self.stop.cancel();
         self.end_and_start().await
+    }
+
+    /// Restarts until the node's port number is free for TCP too.
+    async fn with_tcp(mut self) -> Self {
+        while !self.has_tcp {
+            self = self.stop_and_start().await;
+        }
+        self
     }
 
     async fn end_and_start(self) -> Self {

@@ -258,7 +258,7 @@ impl PromiseService {
     }
 
     /// Asks members to retain a file, and marks the local copy as cached once enough members have
-    /// promised. Never settles for fewer promises than `--copies` and the file's current number of
+    /// promised. Never settles for fewer promises than `--copies-before-drop` and the file's current number of
     /// copies ask for. Without `terms`, all connected members are asked, unless a drop of the file
     /// is running: then the result is that drop's outcome.
     pub(crate) async fn drop_copy(

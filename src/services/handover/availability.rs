@@ -57,7 +57,7 @@ pub(crate) struct VolumeAvailability {
     unavailable: Option<(u64, String)>,
     /// Why the content cannot be listed.
     failure: Option<String>,
-    /// The content with fewer copies than `--copies` asks for.
+    /// The content with fewer copies than `--copies-before-drop` asks for.
     scarce: u64,
     /// The content that no search has reached yet.
     unchecked: u64,
@@ -244,7 +244,10 @@ impl AvailabilityCheck {
             failures.extend(found.failure);
             red.extend(found.unavailable.map(describe_unavailable));
             let counts = [
-                (found.scarce, "with fewer copies than --copies asks for"),
+                (
+                    found.scarce,
+                    "with fewer copies than --copies-before-drop asks for",
+                ),
                 (found.unchecked, "whose copies are still being checked"),
             ];
             for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {

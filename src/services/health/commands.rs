@@ -1,11 +1,13 @@
 //! Declares and serves `cellfs status`, `pause`, `resume` and `rate`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::HealthService;
 use super::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
+use crate::base::config::start_only;
 use crate::base::rate_limits::RateLimits;
 use crate::control::command;
 use crate::control::table::CommandTable;
@@ -35,6 +37,11 @@ command!(StatusCommand, "status" => NodeStatus);
 pub struct SummaryCommand;
 command!(SummaryCommand, "summary" => StatusSummary);
 
+/// Returns the settings that the node has read at its start, by flag.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StartSettingsCommand;
+command!(StartSettingsCommand, "start-settings" => BTreeMap<String, String>);
+
 /// Judges the node's health.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HealthCommand;
@@ -49,6 +56,9 @@ impl HealthService {
         );
         table.add(self, |this, SummaryCommand| async move {
             this.summarize().await
+        });
+        table.add_blocking(self, |this, StartSettingsCommand| {
+            Ok(start_only::describe_all(&this.options))
         });
         table.add(self, |this, command| async move {
             this.control_traffic(command).await

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::LevelService;
-use super::reports::{LocateReport, ReplicaReport};
+use super::reports::{LocateReport, PathFacts, ReplicaReport};
 use crate::base::consistency::ConsistencyDemand;
 use crate::control::table::CommandTable;
 use crate::control::{Command, WithProgress, command};
@@ -56,6 +56,11 @@ command!(ChangeObjectCommand, "placement change-object" => ReplicaReport, NO_TIM
 pub struct LocateCommand(pub PathRequest);
 command!(LocateCommand, "locate" => LocateReport);
 
+/// Returns the kind and the size of a path.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatPathCommand(pub PathRequest);
+command!(StatPathCommand, "stat-path" => PathFacts);
+
 impl LevelService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: SyncCommand, progress| async move {
@@ -65,6 +70,7 @@ impl LevelService {
             let volume = this.volumes.require(of.volume)?;
             this.locate(volume.name(), &of.path).await
         });
+        table.add_blocking(self, |this, StatPathCommand(of)| this.stat_path(of));
         table.add(self, Self::change_object);
         table.add(self, Self::create_volume);
     }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::path::VolumePath;
+use crate::base::readable::format_count;
 use crate::services::copies::reports::SlotReport;
 
 /// How far a write has spread.
@@ -29,7 +30,10 @@ impl ReplicaReport {
     pub fn describe_lacking(&self) -> String {
         let each = (self.lacking.iter()).map(|it| format!("{} ({})", it.name, it.reason));
         match self.lacking.is_empty() {
-            true => format!("only {} nodes are to keep it", self.nodes),
+            true => format!(
+                "only {} to keep it",
+                format_count(self.nodes as u64, "node is", "nodes are")
+            ),
             false => format!("not confirmed by {}", each.collect::<Vec<_>>().join(", ")),
         }
     }
@@ -38,7 +42,8 @@ impl ReplicaReport {
     #[must_use]
     pub fn describe_shortfall(&self) -> String {
         let (durable, nodes) = (self.durable, self.nodes);
-        format!("durable on {durable} of {nodes}; it stays and goes on spreading")
+        let nodes = format_count(nodes as u64, "node", "nodes");
+        format!("durable on {durable} of {nodes}; the change stays and goes on spreading")
     }
 }
 
@@ -51,6 +56,19 @@ pub struct LackingNode {
     pub name: String,
     /// What is known about the delay.
     pub reason: String,
+}
+
+/// What a path is on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathFacts {
+    /// `file`, `directory`, `symlink`, `special`, `local` or `absent`.
+    pub kind: String,
+    /// The length of a file.
+    pub size: Option<u64>,
+    /// The number of large files at or below the path.
+    pub large_files: u64,
+    /// The topmost local path that contains the path.
+    pub local: Option<VolumePath>,
 }
 
 /// The owner of a path, and the version on each member.

@@ -6,13 +6,16 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use crate::base::readable::{format_bytes, format_count};
+use super::name_peer;
+use crate::base::clock;
+use crate::base::readable::{format_bytes, format_count, format_seconds};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::interfaces::cli::output::{CLEAR_LINE, print_line, sanitize, short_id};
+use crate::interfaces::cli::output::{CLEAR_LINE, print_line, sanitize};
 use crate::interfaces::cli::traffic::describe_backlogs;
 use crate::services::health::commands::{StatusCommand, TrafficCommand};
 use crate::services::health::reports::{NodeStatus, TrafficReport, TransferStatus};
+use crate::services::health::summary::summarize;
 
 /// Update interval on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -85,7 +88,7 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
         idle_polls = if parts.is_empty() { idle_polls + 1 } else { 0 };
         let text = match idle_polls {
             0 => parts.join("; "),
-            _ => summary(t.bytes_done.saturating_sub(initial_bytes), &status),
+            _ => summarize(&status, &report, clock::now_ms() / 1000).sentence + ".",
         };
         let is_end = idle_polls >= IDLE_POLLS;
         if is_terminal {
@@ -106,19 +109,6 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
     }
 }
 
-fn summary(received: u64, status: &NodeStatus) -> String {
-    let away = status.peers.iter().filter(|it| it.state == "unreachable");
-    let away: Vec<&str> = away.map(|it| it.name.as_str()).collect();
-    let text = match received {
-        0 => "all is here".to_owned(),
-        _ => format!("all is here; {} came", format_bytes(received)),
-    };
-    match away.is_empty() {
-        true => text,
-        false => text + "; unreachable, so not up to date: " + &away.join(", "),
-    }
-}
-
 /// Formats the progress line.
 fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) -> String {
     let done = t.bytes_done.saturating_sub(initial_bytes);
@@ -130,26 +120,22 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
     let (came, total) = (format_bytes(done), format_bytes(all));
     let mut text = match t.bytes_left {
         // Nobody knows how much more a program will read.
-        0 => format!("{came} came"),
+        0 => format!("received {came}"),
         _ => format!("[{bar}] {:>3}%  {came} of {total}", part(100)),
     };
     text += &format!(", {}", format_count(t.files, "file", "files"));
     if t.waiting > 0 {
-        text += &format!(" and {} that wait", t.waiting);
+        text += &format!(" and {} queued", t.waiting);
     }
-    let name = |node: &str| {
-        let peer = status.peers.iter().find(|p| p.node == node);
-        peer.map_or_else(|| short_id(node), |p| p.name.clone())
-    };
     let senders = t.from.iter().filter(|f| f.rate > 0);
     let from: Vec<String> = senders
-        .map(|f| format!("{} {}/s", name(&f.node), format_bytes(f.rate)))
+        .map(|f| format!("{} {}/s", name_peer(&f.node, status), format_bytes(f.rate)))
         .collect();
     if !from.is_empty() {
         text += &format!(", {}/s from {}", format_bytes(t.rate), from.join(", "));
     }
     if let Some(s) = t.seconds_left {
-        text += &format!(", {s} s left");
+        text += &format!(", {} left", format_seconds(s));
     }
     if let Some(why) = t.stuck.first() {
         text += &format!("; {why}");
@@ -233,7 +219,7 @@ mod tests {
         };
         assert_eq!(
             progress_line(&t, 10_000_000, &status),
-            "[######..................]  25%  19.1 MiB of 76.3 MiB, 2 files and 3 that wait, \
+            "[######..................]  25%  19.1 MiB of 76.3 MiB, 2 files and 3 queued, \
              4.8 MiB/s from attic 4.8 MiB/s, 12 s left"
         );
         t = TransferStatus {
@@ -243,7 +229,7 @@ mod tests {
         };
         assert_eq!(
             progress_line(&t, 0, &status),
-            "0 B came, 1 file; nobody has it"
+            "received 0 B, 1 file; nobody has it"
         );
     }
 }

@@ -63,8 +63,9 @@ async fn download_resumes_after_either_side_is_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn download_survives_broken_bulk_connections() {
-    let a = TransferTestNode::found("a").await;
+    let a = TransferTestNode::found("a").await.with_tcp().await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
+    let b = b.with_tcp().await;
     let bytes = noise(15, 64 << 20);
     let chunked_file = chunked_file_of(a.dir.path(), &bytes);
     a.add_chunks(&bytes, &chunked_file, |_| true);

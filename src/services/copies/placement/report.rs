@@ -43,7 +43,7 @@ const COPIES: (&str, &str) = ("copy", "copies");
 const UNDER: &str = "under their number of copies on connected nodes";
 const SURPLUS: &str = "surplus until the owners have confirmed theirs";
 const NO_NUMBER: &str =
-    "no number of copies is set, so nodes keep everything; set one with: cellfs replicas 3";
+    "every node keeps everything, as far as its --keep allows; for fewer copies: cellfs replicas 2";
 
 impl CellSnapshot {
     fn state_of(&self, at: usize) -> &'static str {
@@ -129,7 +129,7 @@ impl CellSnapshot {
         let advice = "; start a node that has them";
         note(current.unavailable, FILES, what, advice);
         note(old.unavailable, OLD_VERSIONS, what, "");
-        let what = "too few nodes have room for";
+        let what = "too few nodes can take a copy of";
         let advice = "; add a node, free space, or lower the number";
         note(current.unplaceable, FILES, what, advice);
         note(old.unplaceable, OLD_VERSIONS, what, advice);

@@ -47,12 +47,13 @@ impl KeepRuleReason {
             }
             Self::Tag(tag) => format!("it is for tag {tag}, which this node has"),
             Self::NoTag(None) => {
-                "--keep tagged, and .gitattributes gives it no keep=TAG".to_owned()
+                "this node runs with --keep tagged, and .gitattributes gives it no keep=TAG"
+                    .to_owned()
             }
             Self::NoTag(Some(tags)) => {
                 format!("it is for tag {tags}, which this node does not have")
             }
-            Self::Keep(keep) => format!("--keep {keep}"),
+            Self::Keep(keep) => format!("this node runs with --keep {keep}"),
         }
     }
 }
@@ -170,7 +171,7 @@ impl PlacementService {
             }
             (None, BY_SHARE) => fixed(
                 true,
-                "--keep all, which share means without a number of copies",
+                "no number of copies is set, so every node keeps everything",
             ),
             (owns, reason) => (owns.unwrap_or(kept), reason.describe()),
         };

@@ -47,7 +47,7 @@ pub struct PlacementPass<'a> {
     pub conditions: &'a [NodeCondition],
     /// The position of the planning node.
     pub own: usize,
-    /// The value of `--copies`.
+    /// The value of `--copies-before-drop`.
     pub promises_min: u32,
     /// The bytes that new copies may still take.
     pub room: u64,

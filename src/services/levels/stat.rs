@@ -1,0 +1,43 @@
+//! Describes what a path is on this node, for `cellfs info`. Blocking.
+
+use super::LevelService;
+use super::reports::PathFacts;
+use crate::control::failure::CommandResult;
+use crate::fs::history_tip;
+use crate::model::record::model::FileKind;
+use crate::services::volumes::commands::PathRequest;
+use crate::services::volumes::local_paths::local_ancestor;
+use crate::volume::paths::ViewPathResolver;
+
+impl LevelService {
+    pub(super) fn stat_path(&self, of: PathRequest) -> CommandResult<PathFacts> {
+        let (volume, path) = (self.volumes.require(of.volume)?, &of.path);
+        let facts = |kind: &str| PathFacts {
+            kind: kind.to_owned(),
+            ..PathFacts::default()
+        };
+        if let Some(local) = local_ancestor(&volume, path)? {
+            return Ok(PathFacts {
+                local: Some(local),
+                ..facts("local")
+            });
+        }
+        let view = volume.settled_view(path);
+        let snapshot = (self.volumes.history(&volume)).current_snapshot(&history_tip(&view));
+        let Some(entry) = snapshot.find(path)? else {
+            return Ok(facts("absent"));
+        };
+        let (kind, size) = match entry.kind {
+            FileKind::Dir => ("directory", None),
+            FileKind::File | FileKind::Large => ("file", Some(snapshot.size(&entry)?)),
+            FileKind::Symlink => ("symlink", None),
+            _ => ("special", None),
+        };
+        let large = ViewPathResolver::new(&volume, &view).large_files_below(path.as_bytes())?;
+        Ok(PathFacts {
+            size,
+            large_files: large.len() as u64,
+            ..facts(kind)
+        })
+    }
+}
