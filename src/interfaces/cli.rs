@@ -50,6 +50,7 @@ mod version;
 mod volume_paths;
 mod volumes;
 mod watch;
+mod web;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -90,6 +91,8 @@ enum CliCommand {
     Umount(umount::UmountArgs),
     /// Show the node's status
     Status(status::StatusArgs),
+    /// Open the node's web page
+    Web(web::WebArgs),
     /// Check the machine and the path to each member, and name the fixes
     Doctor(doctor::DoctorArgs),
     /// List the cell's members and pending nodes
@@ -214,6 +217,7 @@ impl CliCommand {
             Self::Serve(a) => start::serve(&a, process),
             Self::Umount(a) => umount::run(&a),
             Self::Status(a) => status::run(&a),
+            Self::Web(a) => web::run(&a),
             Self::Doctor(a) => doctor::run(&a),
             Self::Members(a) => members::list(&a),
             Self::Watch(a) => watch::run(&a),
