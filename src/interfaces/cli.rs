@@ -13,6 +13,7 @@ mod atomic_file;
 mod configuration;
 mod conflicts;
 mod copies;
+mod deleted;
 mod doctor;
 mod eval;
 mod export;
@@ -112,6 +113,8 @@ enum CliCommand {
     Diff(history::DiffArgs),
     /// Restore an earlier state of a file or directory
     Restore(history::RestoreArgs),
+    /// List deleted files that can be restored
+    Deleted(deleted::DeletedArgs),
     /// Write a volume as plain files, with or without a running node
     Export(export::ExportArgs),
     /// List conflict copies
@@ -224,6 +227,7 @@ impl CliCommand {
             Self::Log(a) => history::log(&a),
             Self::Diff(a) => history::diff(a),
             Self::Restore(a) => history::restore(&a),
+            Self::Deleted(a) => deleted::run(&a),
             Self::Export(a) => export::run(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
