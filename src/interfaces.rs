@@ -1,5 +1,5 @@
-//! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, [`git`]
-//! and [`lfs`], the `ssh` server, and the commands ([`cli`], [`export`]).
+//! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, the `web`
+//! page, [`git`] and [`lfs`], the `ssh` server, and the commands ([`cli`], [`export`]).
 //!
 //! An interface translates between its protocol and the services. It decides nothing itself.
 
@@ -11,3 +11,4 @@ pub mod git;
 pub mod http;
 pub mod lfs;
 pub(crate) mod ssh;
+pub(crate) mod web;

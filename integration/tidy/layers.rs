@@ -104,6 +104,17 @@ const LAYERS: &[ModuleLayer] = &[
         &["base", "control", "fs", "services", "interfaces::http"],
     ),
     layer(
+        "interfaces::web",
+        &[
+            "base",
+            "control",
+            "fs",
+            "services",
+            "interfaces::http",
+            "interfaces::api",
+        ],
+    ),
+    layer(
         "interfaces::ssh",
         &[
             "base",
@@ -125,6 +136,7 @@ const LAYERS: &[ModuleLayer] = &[
             "services",
             "interfaces::http",
             "interfaces::git",
+            "interfaces::web",
             "interfaces::ssh",
             "interfaces::export",
         ],

@@ -171,6 +171,25 @@ impl CommandTable {
         assert!(is_new, "the command `{}` is registered twice", C::NAME);
     }
 
+    /// Runs a command for a caller in this process, exactly as for a client of the socket. Like
+    /// there, the handler outlives a caller that is dropped.
+    ///
+    /// # Errors
+    /// Returns the handler's error.
+    pub async fn call<C: Command<Stream = ()>>(
+        self: &Arc<Self>,
+        command: C,
+    ) -> CommandResult<C::Answer> {
+        let (request, table) = (lines::encode_request(&command)?, Arc::clone(self));
+        let (near, far) = UnixStream::pair()?;
+        tokio::spawn(async move { table.serve(&request, &mut BufReader::new(far)).await });
+        let mut answer = Vec::new();
+        match BufReader::new(near).read_until(b'\n', &mut answer).await? {
+            0 => Err(CommandError::bug(format!("`{}` gave no answer", C::NAME))),
+            _ => lines::decode_answer(&answer),
+        }
+    }
+
     /// Runs the command of a request line, and answers it.
     pub(super) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
         let failure = match lines::split_request(line) {

@@ -10,7 +10,7 @@ mod batch;
 mod error;
 mod events;
 mod files;
-mod form;
+pub(super) mod form;
 mod hooks;
 mod media_type;
 mod monitoring;
@@ -29,6 +29,8 @@ use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
 use self::error::{ApiError, ApiResult};
+pub(super) use self::error::status_of;
+pub(super) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
 use self::query::QueryParameters;
 use self::request::ApiRequest;
 use self::routes::{ApiHandler, RouteSpec};

@@ -46,6 +46,7 @@ pub(super) use reply::{
     BASIC_CHALLENGE, build_response, decode_escapes, json, parse_credentials, request_token,
     set_header, stream, text, unauthorized, with_allow,
 };
+pub(super) use revocation::send_while;
 pub(crate) use tls::PortCertificate;
 pub use tls::load as load_tls;
 pub use traffic::traffic_bytes;

@@ -22,6 +22,7 @@ use crate::interfaces::http;
 use crate::interfaces::http::HttpSite;
 use crate::interfaces::lfs::{LfsBackend, LfsGateway};
 use crate::interfaces::ssh::{SshGateway, SshListeners};
+use crate::interfaces::web::WebGateway;
 use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
 use crate::services::blocking::Blocking;
 use crate::services::volumes::MountedFolders as _;
@@ -223,6 +224,8 @@ async fn start_services(
         .map_err(|e| CommandError::failed(format!("cannot start the git gateway: {e}")))?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), large_files));
     let api = ApiGateway::start(lfs, node);
+    let web = WebGateway::start(api, node, command_table(node));
+    let table = web.commands.clone();
     node.start_volume_jobs();
     // After `cellfs restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
@@ -231,7 +234,7 @@ async fn start_services(
     }
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
-        gateway: api,
+        gateway: Arc::new(web),
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
         tls: port.tls.as_ref().map(|it| it.server_config()).transpose()?,
         plain_http: node.options.plain_http,
@@ -246,7 +249,6 @@ async fn start_services(
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     let (control, stop) = (Arc::new(control), node.stop.clone());
-    let table = Arc::new(command_table(node));
     node.jobs.spawn("control", move || {
         control.clone().run(table.clone(), stop.clone())
     });

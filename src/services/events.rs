@@ -18,6 +18,7 @@ mod sightings;
 #[cfg(test)]
 mod tests;
 pub mod tracker;
+pub(crate) mod versions;
 
 use std::collections::BTreeSet;
 use std::io;

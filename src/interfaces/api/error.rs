@@ -142,7 +142,8 @@ impl From<FilesError> for ApiError {
     }
 }
 
-fn status_of(error: &FilesError) -> StatusCode {
+/// Returns the status that reports an error of the service.
+pub(crate) fn status_of(error: &FilesError) -> StatusCode {
     use {FilesError as E, PathRefusal as P};
     match error {
         E::BatchLength | E::UploadBroken(_) | E::UnknownRevision(_) => StatusCode::BAD_REQUEST,

@@ -12,7 +12,7 @@ const BOUNDARY_BYTES_MAX: usize = 70;
 
 /// What is wrong with a form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FormError {
+pub(crate) enum FormError {
     #[error("the Content-Type of the form has no valid boundary")]
     NoBoundary,
     #[error("the form is malformed, or ends before its last boundary")]
@@ -35,17 +35,18 @@ enum FormPosition {
 }
 
 #[derive(Debug)]
-pub(super) struct FormDecoder {
+pub(crate) struct FormDecoder {
     /// A line break, two hyphens and the boundary.
     delimiter: Vec<u8>,
     pending: BytesMut,
     position: FormPosition,
     has_file: bool,
+    file_name: Option<String>,
 }
 
 impl FormDecoder {
     /// Returns a decoder if the media type is that of a form.
-    pub(super) fn for_media_type(media_type: &str) -> Result<Option<Self>, FormError> {
+    pub(crate) fn for_media_type(media_type: &str) -> Result<Option<Self>, FormError> {
         let name = media_type.split(';').next().unwrap_or_default().trim();
         if !name.eq_ignore_ascii_case("multipart/form-data") {
             return Ok(None);
@@ -58,11 +59,12 @@ impl FormDecoder {
             pending: BytesMut::from("\r\n"),
             position: FormPosition::Skipping,
             has_file: false,
+            file_name: None,
         }))
     }
 
     /// Takes the next bytes of the body, and returns further bytes of the file, possibly none.
-    pub(super) fn decode(&mut self, input: &[u8]) -> Result<Bytes, FormError> {
+    pub(crate) fn decode(&mut self, input: &[u8]) -> Result<Bytes, FormError> {
         self.pending.extend_from_slice(input);
         let mut content = Bytes::new();
         loop {
@@ -92,8 +94,13 @@ impl FormDecoder {
         }
     }
 
+    /// Returns the name that a browser has given the file, once the file has begun.
+    pub(crate) fn file_name(&self) -> Option<&str> {
+        self.file_name.as_deref()
+    }
+
     /// Checks the form at the end of the body.
-    pub(super) fn finish(&self) -> Result<(), FormError> {
+    pub(crate) fn finish(&self) -> Result<(), FormError> {
         match (self.position, self.has_file) {
             (FormPosition::Closed, true) => Ok(()),
             (FormPosition::Closed, false) => Err(FormError::NoFile),
@@ -110,7 +117,8 @@ impl FormDecoder {
             let is_short = self.pending.len() <= PART_HEAD_BYTES_MAX;
             return is_short.then_some(None).ok_or(FormError::Malformed);
         };
-        let head = String::from_utf8_lossy(&self.pending.split_to(len + 4)).to_ascii_lowercase();
+        let sent = String::from_utf8_lossy(&self.pending.split_to(len + 4)).into_owned();
+        let head = sent.to_ascii_lowercase();
         if !head.trim_start_matches([' ', '\t']).starts_with("\r\n") {
             return Err(FormError::Malformed);
         }
@@ -126,6 +134,9 @@ impl FormDecoder {
         if !matches!(coding, "binary" | "8bit" | "7bit") {
             return Err(FormError::Encoded);
         }
+        // Browsers always quote the name, and escape the quotes in it.
+        let quoted = sent.split_once("; filename=\"").and_then(|it| it.1.split_once('"'));
+        self.file_name = quoted.map(|(name, _)| name.to_owned());
         match std::mem::replace(&mut self.has_file, true) {
             true => Err(FormError::SeveralFiles),
             false => Ok(Some(FormPosition::InFile)),

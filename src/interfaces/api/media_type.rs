@@ -3,10 +3,10 @@
 
 use crate::base::path::VolumePath;
 
-pub(super) const OCTET_STREAM: &str = "application/octet-stream";
+pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 
 /// Returns the type that a file's name suggests.
-pub(super) fn media_type_of(path: &VolumePath) -> &'static str {
+pub(crate) fn media_type_of(path: &VolumePath) -> &'static str {
     let name = path.as_bytes().rsplit(|byte| *byte == b'/').next();
     let name = String::from_utf8_lossy(name.unwrap_or_default());
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
@@ -27,7 +27,7 @@ pub(super) fn utf8_type(media_type: &str) -> Option<String> {
 }
 
 /// Returns whether the start of content with `len` bytes is UTF-8 text.
-pub(super) fn is_utf8_text(start: &[u8], len: u64) -> bool {
+pub(crate) fn is_utf8_text(start: &[u8], len: u64) -> bool {
     let is_valid = match std::str::from_utf8(start) {
         Ok(_) => true,
         Err(error) => error.error_len().is_none() && (start.len() as u64) < len,

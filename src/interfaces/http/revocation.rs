@@ -28,12 +28,20 @@ pub(super) fn guard(
     let Some(token) = token.filter(|_| response.status().is_success() && !is_push) else {
         return response;
     };
+    let endpoints = endpoints.clone();
+    send_while(response, move || endpoints.access(&token).is_some())
+}
+
+/// Breaks a response off as soon as `is_valid` returns false.
+pub(crate) fn send_while(
+    response: Response<ResponseBody>,
+    is_valid: impl Fn() -> bool + Send + 'static,
+) -> Response<ResponseBody> {
     response.map(|body| {
         let revocable = RevocableBody {
             is_first_unchecked: body.size_hint().exact().is_some(),
             body,
-            token,
-            endpoints: endpoints.clone(),
+            is_valid: Box::new(is_valid),
         };
         revocable.boxed_unsync()
     })
@@ -41,8 +49,7 @@ pub(super) fn guard(
 
 struct RevocableBody {
     body: ResponseBody,
-    token: String,
-    endpoints: Arc<dyn NodeEndpoints>,
+    is_valid: Box<dyn Fn() -> bool + Send>,
     /// A buffered body is one piece, which the handler has just authorized.
     is_first_unchecked: bool,
 }
@@ -57,7 +64,7 @@ impl Body for RevocableBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let is_exempt = std::mem::take(&mut self.is_first_unchecked) || frame.is_none();
-        if is_exempt || self.endpoints.access(&self.token).is_some() {
+        if is_exempt || (self.is_valid)() {
             return Poll::Ready(frame);
         }
         Poll::Ready(Some(Err(io::Error::other("the token is no longer valid"))))

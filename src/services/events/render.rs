@@ -41,13 +41,7 @@ pub(crate) fn render_page(
     mut cursor: EventCursor,
     entries: &[NumberedEntry],
 ) -> EventPage {
-    let mut renderer = EventRenderer {
-        service,
-        query,
-        grant,
-        names: None,
-        views: VecDeque::new(),
-    };
+    let mut renderer = EventRenderer::new(service, query, grant);
     let (mut events, mut bytes, began) = (Vec::new(), 0, Instant::now());
     for entry in entries {
         cursor = entry.cursor();
@@ -67,6 +61,18 @@ pub(crate) fn render_page(
     }
     let cursor = cursor.to_string();
     EventPage { events, cursor }
+}
+
+/// Renders an entry that need not be in the log, with the time of its version.
+pub(super) fn render_entry(
+    service: &EventService,
+    query: &EventQuery,
+    grant: Option<&AccessGrant>,
+    entry: &EventLogEntry,
+) -> Option<(EventDetail, u64)> {
+    let mut time = 0;
+    let detail = EventRenderer::new(service, query, grant).render(entry, &mut time)?;
+    Some((detail, time))
 }
 
 fn json_size(value: &impl Serialize) -> usize {
@@ -97,7 +103,17 @@ struct EventRenderer<'a> {
     views: VecDeque<(LoggedHeads, View)>,
 }
 
-impl EventRenderer<'_> {
+impl<'a> EventRenderer<'a> {
+    fn new(service: &'a EventService, query: &'a EventQuery, grant: Option<&'a AccessGrant>) -> Self {
+        Self {
+            service,
+            query,
+            grant,
+            names: None,
+            views: VecDeque::new(),
+        }
+    }
+
     fn render(&mut self, entry: &EventLogEntry, time: &mut u64) -> Option<EventDetail> {
         // An unreadable commit must not block all later events. The reader learns of the gap.
         let report = |error: VolumeError| {

@@ -240,9 +240,18 @@ impl TokenService {
         } else {
             &self.secrets.read
         };
+        let credentials = format!("cell:{token}");
+        let base = match (host, &self.options.proxy.public_url) {
+            (None, Some(public)) => public.with_credentials(&credentials),
+            _ => (self.base_url(host)?).replacen("://", &format!("://{credentials}@"), 1),
+        };
+        Ok(format!("{base}/{volume}.git"))
+    }
+
+    /// Returns the start of the URLs that reach this node, without a slash at the end.
+    pub(crate) fn base_url(&self, host: Option<&str>) -> CommandResult<String> {
         if let (None, Some(public)) = (host, &self.options.proxy.public_url) {
-            let base = public.with_credentials(&format!("cell:{token}"));
-            return Ok(format!("{base}/{volume}.git"));
+            return Ok(public.to_string());
         }
         let scheme = if self.options.tls.is_some() {
             "https"
@@ -258,6 +267,6 @@ impl TokenService {
                 address::authority(listen, open, &own.unwrap_or_default())
             }
         };
-        Ok(format!("{scheme}://cell:{token}@{at}/{volume}.git"))
+        Ok(format!("{scheme}://{at}"))
     }
 }

@@ -1,0 +1,159 @@
+//! The web page of a node, which `cellfs web` opens. `docs/dev/web.md` explains its security.
+//!
+//! Every address has the form `/-/KEY/PAGE?PARAMETERS`, which no volume can claim. All links are
+//! relative, so the page works below any prefix of a proxy. Other requests go to the API, which
+//! knows nothing of cookies.
+//!
+//! Invariants: only a `POST` from the page's own origin changes anything. Files go through the
+//! `Files` service with the session's credentials, and all else through the node's commands.
+
+mod address;
+mod cell;
+mod conflicts;
+mod error;
+mod files;
+mod history;
+mod layout;
+pub(crate) mod link;
+mod overview;
+mod policy;
+mod request;
+mod routes;
+mod sessions;
+mod sign_in;
+mod text_diff;
+mod widgets;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use async_trait::async_trait;
+use hyper::body::Incoming;
+use hyper::{Method, Request, Response, StatusCode, header};
+
+use self::address::FormFields;
+use self::error::{PageError, PageResult};
+use self::overview::{DepartureCheck, UsageHistory};
+use self::request::{PageRequest, read_form};
+use self::sessions::SessionTable;
+use super::http::{self, HttpGateway, HttpPeer, ResponseBody, build_response};
+use crate::base::config::NodeOptions;
+use crate::base::metrics::{self, OperationLabel};
+use crate::control::table::CommandTable;
+use crate::services::events::EventService;
+use crate::services::files::Files;
+use crate::services::tokens::TokenService;
+use crate::services::wiring::Services;
+
+/// The start of every path of the page.
+const PREFIX: &str = "/-/";
+/// Stands in place of a session's key before a person has signed in.
+const NO_KEY: &str = "start";
+
+/// The name, the media type and the content of each file that the page loads.
+const ASSETS: [(&str, &str, &str); 3] = [
+    ("page.css", "text/css", include_str!("web/assets/page.css")),
+    ("page.js", "text/javascript", include_str!("web/assets/page.js")),
+    ("icon.svg", "image/svg+xml", include_str!("web/assets/icon.svg")),
+];
+
+/// Serves the web page, and passes all other requests to the API.
+#[derive(Clone)]
+pub(crate) struct WebGateway {
+    /// All commands of the node, including that of `cellfs web`.
+    pub(crate) commands: Arc<CommandTable>,
+    api: Arc<dyn HttpGateway>,
+    options: Arc<NodeOptions>,
+    files: Arc<Files>,
+    events: Arc<EventService>,
+    tokens: Arc<TokenService>,
+    sessions: Arc<SessionTable>,
+    usage: Arc<UsageHistory>,
+    departure: Arc<DepartureCheck>,
+}
+
+impl WebGateway {
+    /// Creates the gateway, and starts the job that collects the data of the charts.
+    pub(crate) fn start(
+        api: Arc<dyn HttpGateway>,
+        services: &Services,
+        mut commands: CommandTable,
+    ) -> Self {
+        let sessions = Arc::<SessionTable>::default();
+        link::serve_command(&mut commands, &sessions, &services.tokens);
+        let usage = Arc::new(UsageHistory::new(services.members.clone()));
+        services.jobs.spawn_for("charts", &usage, UsageHistory::run);
+        Self {
+            commands: Arc::new(commands),
+            api,
+            options: services.options.clone(),
+            files: services.files.clone(),
+            events: services.events.clone(),
+            tokens: services.tokens.clone(),
+            sessions,
+            usage,
+            departure: Arc::default(),
+        }
+    }
+
+    /// Answers a request whose path follows [`PREFIX`] with `rest`.
+    async fn serve(
+        &self,
+        rest: &str,
+        request: Request<Incoming>,
+        peer: HttpPeer,
+    ) -> PageResult<Response<ResponseBody>> {
+        let is_change = match *request.method() {
+            Method::GET | Method::HEAD => false,
+            Method::POST => true,
+            _ => {
+                let refusal = http::text(StatusCode::METHOD_NOT_ALLOWED, "use GET or POST\n");
+                return Ok(http::with_allow(refusal, "GET, HEAD, POST"));
+            }
+        };
+        let Some((key, page)) = rest.split_once('/') else {
+            return Ok(layout::redirect(format!("{NO_KEY}/")));
+        };
+        if is_change {
+            policy::check_origin(request.headers(), self.options.proxy.public_url.as_ref())?;
+        } else if let Some((_, media_type, content)) = ASSETS.iter().find(|it| it.0 == page) {
+            return Ok(build_response(StatusCode::OK, media_type, *content));
+        }
+        let mut fields = FormFields::parse(request.uri().query().unwrap_or_default().as_bytes());
+        if is_change && page == "sign-in" {
+            let (head, body) = request.into_parts();
+            fields.extend(read_form(body).await?);
+            return sign_in::submit(self, key, &fields, (&head.headers, peer));
+        }
+        let session = self.sessions.find(key, policy::cookies(request.headers()));
+        let signed_in = session.and_then(|it| Some((self.tokens.authorize(&it.token)?, it)));
+        let Some((grant, session)) = signed_in else {
+            return sign_in::show(self, key, &fields);
+        };
+        let visit = PageRequest::new(self.clone(), session, grant, fields);
+        Ok(routes::answer(visit, page, request, peer).await)
+    }
+}
+
+#[async_trait]
+impl HttpGateway for WebGateway {
+    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
+        let path = request.uri().path();
+        let Some(rest) = path.strip_prefix(PREFIX).map(str::to_owned) else {
+            let accepted = request.headers().get(header::ACCEPT);
+            let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+            return match path == "/" && is_browser {
+                true => layout::redirect(format!(".{PREFIX}{NO_KEY}/")),
+                false => self.api.call(request, peer).await,
+            };
+        };
+        let (started, is_change) = (Instant::now(), request.method() == Method::POST);
+        let served = self.serve(&rest, request, peer).await;
+        let mut response = served.unwrap_or_else(|it: PageError| layout::bare_error(&it));
+        policy::protect(&mut response);
+        let method = if is_change { "POST" } else { "GET" };
+        let label = OperationLabel::Http("/-/{page}", method, response.status().as_u16());
+        metrics::record(label, started.elapsed());
+        response
+    }
+}

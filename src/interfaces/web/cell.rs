@@ -1,0 +1,42 @@
+//! The view Cell, with a page for each thing that can be managed. Only a session from the link of
+//! `cellfs web` gets here. Every page and action is one of the node's commands.
+
+pub(super) mod copies;
+pub(super) mod machines;
+pub(super) mod mirrors;
+pub(super) mod retention;
+pub(super) mod tokens;
+
+use maud::{Markup, html};
+
+use super::address::PageAddress;
+use super::error::PageResult;
+use super::layout::{MainTab, PageView};
+use super::request::PageRequest;
+use super::widgets::tabs;
+
+const PAGES: [(&str, &str); 5] = [
+    ("Machines", "cell"),
+    ("Tokens", "tokens"),
+    ("Copies", "copies"),
+    ("Retention", "retention"),
+    ("Mirrors", "mirrors"),
+];
+
+/// Puts the content of the page with the name `current` below the tabs.
+fn frame(current: &str, content: &Markup) -> PageView {
+    let entries = PAGES.map(|(text, page)| (text, PageAddress::new(page), page == current));
+    let title = entries.iter().find(|it| it.2).map_or("Cell", |it| it.0);
+    let body = html! {
+        header.title { h1 { "Cell" } }
+        (tabs("Parts of the cell", entries))
+        (content)
+    };
+    PageView::new(MainTab::Cell, title, body)
+}
+
+/// Renders the volumes as the options of a `select`.
+fn volume_options(request: &PageRequest) -> PageResult<Markup> {
+    let own = request.volume()?;
+    Ok(html! { @for volume in request.volumes()? { option selected[volume == own] { (volume.as_str()) } } })
+}

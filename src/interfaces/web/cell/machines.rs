@@ -1,0 +1,96 @@
+//! The members of the cell, inviting a machine, and admitting one by its pairing code.
+
+use maud::html;
+
+use super::frame;
+use crate::base::duration;
+use crate::base::readable::format_seconds;
+use crate::interfaces::web::address::PageAddress;
+use crate::interfaces::web::error::PageResult;
+use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::interfaces::web::request::PageRequest;
+use crate::interfaces::web::widgets::{badge, copyable, name, names, time};
+use crate::services::members::commands::{AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand};
+
+const DAY_S: u64 = 86_400;
+
+pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
+    let mut members = request.run(MembersCommand).await?;
+    members.sort_by_key(|it| (it.state != "pending", it.state != "member", it.name.clone()));
+    let content = html! {
+        div.columns {
+            form.card.stacked method="post" action="invite" {
+                h2 { "Add a machine" }
+                p.muted { "You get a command to run on the new machine. It admits one machine." }
+                label { "The invitation is valid for" select name="expires" {
+                    option value="1h" { "1 hour" } option value="24h" selected { "1 day" } option value="7d" { "1 week" }
+                } }
+                label.check { input type="checkbox" name="read-only"; "The machine may only read" }
+                div.actions { button.primary { "Create an invitation" } }
+            }
+            form.card.stacked method="get" action="admit" {
+                h2 { "Admit a pairing code" }
+                p.muted { "A machine that runs " code { "cellfs mount DIR --join HOST" } " without an invitation shows a code." }
+                label { "Pairing code" input name="code" required autocomplete="off" spellcheck="false"; }
+                div.actions { button { "Continue" } }
+            }
+        }
+        section #members.card data-live {
+            h2 { "Machines" }
+            table.records {
+                thead { tr { th { "Name" } th { "State" } th { "Address" } th { "Since" } th { span.unseen { "Actions" } } } }
+                tbody { @for member in &members { tr {
+                    th scope="row" { (name(&member.name)) }
+                    td { @match &*member.state {
+                        "pending" => (badge("yellow", "Wants to join")),
+                        "member" if member.surplus => (badge("yellow", "Joined with a used ticket")),
+                        "member" => (badge("green", if member.read_only { "Member, reads only" } else { "Member" })),
+                        "left" => (badge("gray", "Left")),
+                        _ => (badge("gray", "Forgotten")),
+                    } }
+                    td data-label="Address" { @if let Some(address) = &member.addr { (address) } }
+                    td data-label="Since" { @if member.since > 0 { (time(member.since)) } }
+                    td.end { @if let Some(code) = &member.code {
+                        a.button.small.primary href=(PageAddress::new("admit").with("code", code)) { "Admit " (code) }
+                    } }
+                } } }
+            }
+            p.muted { "To remove a machine that is gone for good, run " code { "cellfs node forget NAME" } "." }
+        }
+    };
+    // A machine that asks to join causes no event.
+    Ok(frame("cell", &content).polled_every(3))
+}
+
+pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let expires_s = request.parsed(("expires", "validity"), duration::parse)?.unwrap_or(DAY_S);
+    let command = InviteCommand { uses: 1, expires_s, only_token: false };
+    let (ticket, outdated) = match request.fields.has("read-only") {
+        true => request.run(ReadOnlyInviteCommand(command)).await.map(|it| (it.ticket, it.outdated))?,
+        false => (request.run(command).await?, Vec::new()),
+    };
+    let message = html! {
+        p { strong { "Install cellfs on the new machine, and run this there:" } }
+        (copyable(&format!("mkdir -p ~/cell && cellfs mount ~/cell --join {ticket}")))
+        p { "The command works once, within " (format_seconds(expires_s)) ". Whoever has it can join, so pass it on privately. The machine then appears below." }
+        @if !outdated.is_empty() { p { "These members refuse read-only machines until they are upgraded: " (names(&outdated)) } }
+    };
+    Ok(ActionOutcome::done(PageAddress::new("cell"), &message))
+}
+
+pub(crate) fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
+    let code = request.required("code")?;
+    let fields = html! {
+        p { "Admit it only if the screen of your new machine shows exactly this code:" }
+        p.pairing { (name(&code)) }
+        p.muted { "A member can read and change all files." }
+    };
+    let submit = (PageAddress::new("admit").with("code", code), html! { button.primary { "Admit" } });
+    Ok(PageView::question((MainTab::Cell, "Admit this machine?"), &fields, submit, &PageAddress::new("cell")))
+}
+
+pub(crate) async fn admit(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let member = request.run(AdmitCommand { code: request.required("code")? }).await?;
+    let message = html! { "Admitted " (name(&member.name)) ". If that machine asks, confirm the code there too." };
+    Ok(ActionOutcome::done(PageAddress::new("cell"), &message))
+}

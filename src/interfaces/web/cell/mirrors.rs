@@ -1,0 +1,109 @@
+//! Listing, adding and removing the mirrors on other git servers.
+
+use hyper::StatusCode;
+use maud::{Markup, html};
+
+use super::{frame, volume_options};
+use crate::base::secret_text::SecretText;
+use crate::interfaces::web::address::PageAddress;
+use crate::interfaces::web::error::{PageError, PageResult};
+use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::interfaces::web::request::PageRequest;
+use crate::interfaces::web::widgets::{badge, copyable, name, sentence, unreached};
+use crate::services::health::commands::StatusCommand;
+use crate::services::mirrors::commands::{AddMirrorCommand, MirrorStatus, RemoveMirrorCommand};
+
+/// Each direction with its value in the form, whether it pulls and pushes, and its label.
+const DIRECTIONS: [(&str, (bool, bool), &str); 3] = [
+    ("push", (false, true), "To the server"),
+    ("pull", (true, false), "From the server"),
+    ("both", (true, true), "Both ways"),
+];
+
+pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
+    let mirrors = request.run(StatusCommand).await?.mirrors;
+    let content = html! {
+        form.card.stacked method="post" action="mirrors" {
+            h2 { "New mirror" }
+            p.muted { "A mirror keeps a volume in step with a repository on a git server. Sending gives that server the files and their history." }
+            label { "Address of the repository" input name="url" required autocomplete="off" spellcheck="false" placeholder="https://USER:TOKEN@example.org/me/notes.git"; }
+            div.fields {
+                label { "Volume" select name="volume" { (volume_options(request)?) } }
+                label { "Changes go" select name="direction" { @for (value, _, label) in DIRECTIONS { option value=(value) { (label) } } } }
+                label { "Branch there (optional)" input name="branch" autocomplete="off"; }
+            }
+            div.actions { button.primary { "Add the mirror" } }
+        }
+        section #mirrors.card data-live {
+            h2 { "Mirrors" }
+            @if mirrors.is_empty() { p.muted { "The cell has no mirrors." } } @else {
+                table.records {
+                    thead { tr { th { "Repository" } th { "State" } th { "Volume" } th { "Changes go" } th { span.unseen { "Actions" } } } }
+                    tbody { @for mirror in &mirrors { (row(mirror)) } }
+                }
+            }
+        }
+    };
+    Ok(frame("mirrors", &content).polled_every(3))
+}
+
+fn row(mirror: &MirrorStatus) -> Markup {
+    let (color, state) = match &*mirror.state {
+        "ok" => ("green", "In step"),
+        "failing" => ("red", "Failing"),
+        "incomplete" => ("yellow", "Incomplete"),
+        _ => ("gray", "Waiting"),
+    };
+    html! {
+        tr {
+            th scope="row" { (name(&mirror.url)) @if let Some(why) = &mirror.message { p.muted { (sentence(why)) } } }
+            td { (badge(color, state)) }
+            td data-label="Volume" { (mirror.volume) }
+            td data-label="Changes go" { @for it in DIRECTIONS.iter().filter(|it| it.1 == (mirror.pull, mirror.push)) { (it.2) } }
+            td.end { a.button.small href=(PageAddress::new("remove-mirror").with("id", &mirror.id)) { "Remove" } }
+        }
+    }
+}
+
+pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let direction = DIRECTIONS.iter().find(|it| it.0.as_bytes() == request.fields.bytes("direction"));
+    let (pull, push) = direction.ok_or_else(|| PageError::invalid("choose where the changes go"))?.1;
+    let added = request.run(AddMirrorCommand {
+        volume: Some(request.volume()?),
+        url: SecretText(request.required("url")?),
+        pull,
+        push,
+        branch: request.fields.text("branch"),
+        secret: None,
+        interval_s: None,
+    });
+    let added = added.await?;
+    let message = html! {
+        p { "Added the mirror. Its state below tells whether the server accepts it." }
+        @if let Some(secret) = &added.secret {
+            p { "The mirror pulls every few minutes. To pull at once, give the server a webhook to " code { "/v1/hooks/" (added.mirror.volume) } " with this secret:" }
+            (copyable(&secret.0))
+        }
+        @if let Some(note) = &added.note { p { (sentence(note)) } }
+        (unreached(&added.unconfirmed, "They get the mirror when they connect."))
+    };
+    Ok(ActionOutcome::done(PageAddress::new("mirrors"), &message))
+}
+
+pub(crate) async fn ask_remove(request: &PageRequest) -> PageResult<PageView> {
+    let (id, mirrors) = (request.required("id")?, request.run(StatusCommand).await?.mirrors);
+    let mirror = mirrors.iter().find(|it| it.id == id);
+    let mirror = mirror.ok_or_else(|| PageError::new(StatusCode::NOT_FOUND, "there is no such mirror"))?;
+    let fields = html! { p { "The cell stops mirroring " strong { (name(&mirror.url)) } ". Both sides keep what they have." } };
+    let submit = (PageAddress::new("remove-mirror").with("id", id), html! { button.danger { "Remove" } });
+    Ok(PageView::question((MainTab::Cell, "Remove this mirror?"), &fields, submit, &PageAddress::new("mirrors")))
+}
+
+pub(crate) async fn remove(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let removed = request.run(RemoveMirrorCommand { mirror: SecretText(request.required("id")?) }).await?;
+    let message = html! {
+        p { "Removed the mirror " (name(&removed.mirror.url)) "." }
+        (unreached(&removed.unconfirmed, "They may go on mirroring until they connect."))
+    };
+    Ok(ActionOutcome::done(PageAddress::new("mirrors"), &message))
+}

@@ -1,0 +1,108 @@
+//! Listing, creating and revoking the tokens of the cell.
+
+use maud::{Markup, html};
+
+use super::{frame, volume_options};
+use crate::base::access::AccessRights;
+use crate::base::duration;
+use crate::base::path::VolumePath;
+use crate::interfaces::web::address::PageAddress;
+use crate::interfaces::web::error::{PageError, PageResult};
+use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
+use crate::interfaces::web::request::PageRequest;
+use crate::interfaces::web::widgets::{badge, copyable, name, time, unreached};
+use crate::services::tokens::commands::{ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary};
+
+/// Each level with its value in the form and its label.
+const RIGHTS: [(AccessRights, &str, &str); 3] = [
+    (AccessRights::Read, "read", "Read"),
+    (AccessRights::Write, "write", "Read and write"),
+    (AccessRights::Admin, "admin", "Read, write and force pushes"),
+];
+
+pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
+    let tokens = request.run(ListTokensCommand).await?.tokens;
+    let content = html! {
+        form.card.stacked method="post" action="tokens" {
+            h2 { "New token" }
+            p.muted { "A token lets a program or a person use files on every node: by HTTP, by git, or on this page. It cannot manage the cell." }
+            div.fields {
+                label { "Name" input name="name" required autocomplete="off" placeholder="backup"; }
+                label { "Rights" select name="rights" { @for (_, value, label) in RIGHTS { option value=(value) { (label) } } } }
+                label { "Volume" select name="volume" { (volume_options(request)?) option value="*" { "All volumes" } } }
+                label { "Path" input name="path" value="/" required autocomplete="off"; }
+                label { "Valid for" select name="expires" {
+                    option value="1d" { "1 day" } option value="30d" selected { "30 days" }
+                    option value="365d" { "1 year" } option value="" { "No limit" }
+                } }
+            }
+            div.actions { button.primary { "Create the token" } }
+        }
+        section #tokens.card data-live {
+            h2 { "Tokens" }
+            @if tokens.is_empty() { p.muted { "The cell has no tokens." } } @else {
+                table.records {
+                    thead { tr { th { "Name" } th { "Rights" } th { "Covers" } th { "Expires" } th { span.unseen { "Actions" } } } }
+                    tbody { @for token in &tokens { (row(token)) } }
+                }
+            }
+        }
+    };
+    Ok(frame("tokens", &content).polled_every(10))
+}
+
+fn row(token: &TokenSummary) -> Markup {
+    html! {
+        tr {
+            th scope="row" { (name(&token.name)) @if token.state != "valid" { " " (badge("gray", &token.state)) } }
+            td data-label="Rights" { @for level in RIGHTS.iter().filter(|it| it.0 == token.rights) { (level.2) } }
+            td data-label="Covers" {
+                (token.volume.as_ref().map_or("All volumes", |it| it.as_str()))
+                @if !token.path.is_root() { ", only /" (name(token.path.as_bytes())) }
+            }
+            td data-label="Expires" { @if let Some(expires) = token.expires { (time(expires)) } @else { "Never" } }
+            td.end { a.button.small href=(PageAddress::new("revoke").with("name", &token.name)) { "Revoke" span.unseen { " " (token.name) } } }
+        }
+    }
+}
+
+pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let rights = RIGHTS.iter().find(|it| it.1.as_bytes() == request.fields.bytes("rights"));
+    let all_volumes = request.fields.bytes("volume") == b"*";
+    let created = request.run(NewTokenCommand {
+        name: request.required("name")?,
+        rights: rights.ok_or_else(|| PageError::invalid("choose the rights"))?.0,
+        volume: (!all_volumes).then(|| request.volume()).transpose()?,
+        all_volumes,
+        // An empty path must not widen the token to the whole volume.
+        path: VolumePath::new(request.required("path")?.as_bytes()).map_err(PageError::invalid)?,
+        expires_s: request.parsed(("expires", "validity"), duration::parse)?,
+    });
+    let created = created.await?;
+    let message = html! {
+        p { strong { "Copy the token now. It is not shown again." } }
+        (copyable(created.secret.as_deref().unwrap_or_default()))
+        @if created.is_scope_missing { p { "Its path does not exist yet." } }
+        (unreached(&created.unreached, "The token works there after they reconnect."))
+        (unreached(&created.outdated, "The token works there after an upgrade."))
+    };
+    Ok(ActionOutcome::done(PageAddress::new("tokens"), &message))
+}
+
+pub(crate) fn ask_revoke(request: &PageRequest) -> PageResult<PageView> {
+    let token = request.required("name")?;
+    let fields = html! { p { "Every program, browser and SSH key that uses " strong { (name(&token)) } " loses its access. This cannot be undone." } };
+    let submit = (PageAddress::new("revoke").with("name", token), html! { button.danger { "Revoke" } });
+    Ok(PageView::question((MainTab::Cell, "Revoke this token?"), &fields, submit, &PageAddress::new("tokens")))
+}
+
+pub(crate) async fn revoke(request: &PageRequest) -> PageResult<ActionOutcome> {
+    let token = request.required("name")?;
+    let revoked = request.run(RevokeTokenCommand { name: token.clone() }).await?;
+    let message = html! {
+        p { "Revoked " (name(&token)) "." }
+        (unreached(&revoked.unreached, "They accept the token until they reconnect."))
+    };
+    let color = if revoked.unreached.is_empty() { "green" } else { "yellow" };
+    Ok(ActionOutcome::with_notice(PageAddress::new("tokens"), color, &message))
+}

@@ -1,0 +1,220 @@
+//! The view Conflicts: the versions of each contested file side by side, and keeping one of them.
+//!
+//! Invariants: a choice counts only if the versions are still those that the page showed. A token
+//! sees a conflict only if it may read every version, and settles it by renaming and deleting the
+//! copies, as it could through the API.
+
+use std::str::FromStr;
+
+use hyper::StatusCode;
+use maud::{Markup, html};
+
+use super::address::PageAddress;
+use super::error::{PageError, PageResult};
+use super::files::preview::FilePreview;
+use super::layout::{ActionOutcome, MainTab, PageView};
+use super::request::{PageRequest, VolumePlace};
+use super::text_diff::DiffSide;
+use super::widgets::{PageIcon, badge, empty_state, name, sentence, time};
+use crate::base::readable::{format_bytes, format_count};
+use crate::fs::by_path::PathEdit;
+use crate::services::files::ReceivedBody;
+use crate::services::history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
+use crate::services::history::reports::ConflictPage;
+use crate::services::volumes::reports::{ConflictReport, VersionReport};
+
+const PAGE_CONFLICTS: usize = 20;
+
+fn versions_of(conflict: &ConflictReport) -> Vec<&VersionReport> {
+    conflict.main.iter().chain(&conflict.copies).collect()
+}
+
+/// Whether the versions are git branches or tags, which only git can settle.
+fn is_of_refs(conflict: &ConflictReport) -> bool {
+    conflict.copies.iter().any(|it| matches!(&*it.kind, "branch" | "tag"))
+}
+
+async fn list(place: &VolumePlace<'_>, skip: u64) -> PageResult<ConflictPage> {
+    let (volume, below) = (Some(place.volume.clone()), place.path.clone());
+    place.request.run(ConflictsCommand { volume, below, skip }).await
+}
+
+/// Returns the tag of each version, or `None` unless the session can read them all.
+async fn read_tags(place: &VolumePlace<'_>, conflict: &ConflictReport) -> Option<Vec<String>> {
+    let mut tags = Vec::new();
+    for version in versions_of(conflict) {
+        tags.push(place.with_path(version.path.clone()).stat(None).await.ok()?.etag);
+    }
+    Some(tags)
+}
+
+fn fingerprint(tags: &[String]) -> String {
+    blake3::hash(tags.join(" ").as_bytes()).to_hex()[..32].to_owned()
+}
+
+pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
+    let skip = request.parsed(("skip", "skip"), u32::from_str)?.unwrap_or(0) as usize;
+    let volumes = request.volumes()?;
+    let (mut cards, mut warnings, mut visible) = (Vec::new(), Vec::new(), 0);
+    let end = skip + PAGE_CONFLICTS;
+    for volume in volumes.iter().cloned() {
+        let (top, mut listed) = (VolumePlace { request, volume, path: request.grant.path.clone() }, 0);
+        while visible <= end {
+            let page = list(&top, listed).await?;
+            listed += page.conflicts.len() as u64;
+            warnings.extend(page.warnings.into_iter().filter(|_| request.is_owner()));
+            for conflict in &page.conflicts {
+                let tags = match is_of_refs(conflict) {
+                    _ if visible > end => break,
+                    true => request.is_owner().then(Vec::new),
+                    false => read_tags(&top, conflict).await,
+                };
+                let Some(tags) = tags else { continue };
+                if (skip..end).contains(&visible) {
+                    let place = top.with_path(conflict.path.clone());
+                    cards.push(card(&place, conflict, &tags, volumes.len() > 1).await?);
+                }
+                visible += 1;
+            }
+            if page.conflicts.is_empty() || listed >= page.total {
+                break;
+            }
+        }
+    }
+    let body = html! {
+        header.title { div {
+            h1 { "Conflicts" }
+            p.muted { "When nodes change the same part of a file, every version is kept until you choose one." }
+        } }
+        div #conflicts.stacked data-live {
+            @for warning in &warnings { p.notice.yellow { (sentence(warning)) } }
+            @if cards.is_empty() {
+                div.card { (empty_state(PageIcon::Check, if visible == 0 { "There are no conflicts." } else { "There are no further conflicts." })) }
+            }
+            @for card in cards { (card) }
+            div.actions {
+                @if skip > 0 { a.button href="conflicts" { "First page" } }
+                @if visible > end { a.button href=(PageAddress::new("conflicts").with("skip", end.to_string())) { "Next page" } }
+            }
+        }
+    };
+    Ok(PageView::new(MainTab::Conflicts, "Conflicts", body))
+}
+
+/// Renders the content of each version. Texts are compared with the first version.
+async fn render_contents(place: &VolumePlace<'_>, versions: &[&VersionReport]) -> PageResult<Vec<Markup>> {
+    let mut previews = Vec::new();
+    for version in versions {
+        previews.push(FilePreview::load(&place.with_path(version.path.clone()), None).await);
+    }
+    let mut contents: Vec<_> = previews.iter().map(FilePreview::to_markup).collect();
+    for (index, other) in previews.iter().enumerate().skip(1) {
+        if let Some(comparison) = previews[0].compare(other).await? {
+            contents[index] = comparison.to_markup(Some(DiffSide::New));
+            if index == 1 {
+                contents[0] = comparison.to_markup(Some(DiffSide::Old));
+            }
+        }
+    }
+    Ok(contents)
+}
+
+async fn card(
+    place: &VolumePlace<'_>,
+    conflict: &ConflictReport,
+    tags: &[String],
+    names_volume: bool,
+) -> PageResult<Markup> {
+    let versions = versions_of(conflict);
+    let title = html! {
+        header {
+            h2.path { @if names_volume { (badge("gray", place.volume.as_str())) } (name(conflict.path.as_bytes())) }
+            span.muted { (format_count(versions.len() as u64, "version", "versions")) }
+        }
+    };
+    if is_of_refs(conflict) {
+        return Ok(html! { section.card.flush { (title) div.remark {
+            p { "Several nodes received different pushes under this name. Merge or delete these in a git clone:" }
+            @for copy in &conflict.copies { p { code { (name(copy.path.as_bytes())) } } }
+        } } });
+    }
+    let contents = render_contents(place, &versions).await?;
+    let has_folder = versions.iter().any(|it| it.kind == "directory");
+    let action = place.link("resolve").with("seen", fingerprint(tags));
+    Ok(html! {
+        section.card.flush {
+            (title)
+            div.versions {
+                @for (index, (version, content)) in versions.iter().zip(contents).enumerate() {
+                    div {
+                        div.about {
+                            h3 {
+                                @if version.name.is_empty() { "Version " (index + 1) } @else { "From " (name(&version.name)) }
+                                @if version.path == conflict.path { " " (badge("blue", "Has the name")) }
+                            }
+                            p.muted { (time(version.time)) ", " (format_bytes(version.size)) }
+                        }
+                        div.grow { (content) }
+                        form.actions method="post" action=(action.clone().with("take", version.path.as_bytes())) {
+                            // A file cannot take the place of a folder.
+                            @if place.request.may_write() && (!has_folder || version.kind == "directory") {
+                                button.primary { "Keep this version" span.unseen { " from " (name(&version.name)) } }
+                            }
+                            a.button href=(place.with_path(version.path.clone()).link("files")) { "Open" }
+                        }
+                    }
+                }
+            }
+        }
+    })
+}
+
+pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
+    let request = place.request;
+    let changed = || {
+        PageError::new(StatusCode::CONFLICT, "the versions have changed since the page showed them")
+            .hint("nothing was done. Look at the conflict again")
+    };
+    let conflicts = list(place, 0).await?.conflicts;
+    let conflict = conflicts.iter().find(|it| it.path == place.path).ok_or_else(changed)?;
+    let tags = read_tags(place, conflict).await;
+    let tags = tags.filter(|it| fingerprint(it).as_bytes() == request.fields.bytes("seen")).ok_or_else(changed)?;
+    let versions = versions_of(conflict);
+    let chosen = versions.iter().position(|it| it.path.as_bytes() == request.fields.bytes("take"));
+    let chosen = chosen.ok_or_else(changed)?;
+    if request.is_owner() {
+        let take = match &versions[chosen].path {
+            path if *path == place.path => RequestedResolution::Main,
+            copy => RequestedResolution::Copy(copy.clone()),
+        };
+        request.run(ResolveCommand { of: place.to_command(), take }).await?;
+    } else {
+        resolve_by_path(place, &versions, tags, chosen).await?;
+    }
+    let message = html! {
+        "Kept one version of " a href=(place.link("files")) { (name(place.name())) } ". The "
+        a href=(place.link("history")) { "history" } " still has the others."
+    };
+    Ok(ActionOutcome::done(PageAddress::new("conflicts"), &message))
+}
+
+/// Deletes the copies that lose, and then gives the name to the chosen version.
+async fn resolve_by_path(
+    place: &VolumePlace<'_>,
+    versions: &[&VersionReport],
+    tags: Vec<String>,
+    chosen: usize,
+) -> PageResult<()> {
+    let mut copies: Vec<_> = versions.iter().zip(tags).enumerate().collect();
+    copies.retain(|(_, (version, _))| version.path != place.path);
+    copies.sort_by_key(|(index, _)| *index == chosen);
+    for (index, (version, tag)) in copies {
+        let edit = match index == chosen {
+            true => PathEdit::Transfer { to: place.path.clone(), is_copy: false, overwrites: true },
+            false => PathEdit::Delete { is_recursive: false },
+        };
+        let copy = place.with_path(version.path.clone());
+        copy.change(edit, Some(tag), &mut ReceivedBody::default()).await?;
+    }
+    Ok(())
+}

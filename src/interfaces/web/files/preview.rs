@@ -1,0 +1,93 @@
+//! Decides how content appears in a page: as text, as a picture, or not at all.
+//!
+//! Invariant: content becomes escaped text or the source of an `img` element, in which a browser
+//! runs no script, even of an SVG.
+
+use maud::{Markup, html};
+
+use crate::base::listing::{EntryDescription, ListingQuery};
+use crate::base::readable::format_bytes;
+use crate::base::text_file;
+use crate::interfaces::api::{is_utf8_text, media_type_of};
+use crate::interfaces::web::error::{PageError, PageResult};
+use crate::interfaces::web::request::VolumePlace;
+use crate::interfaces::web::text_diff::TextComparison;
+use crate::interfaces::web::widgets::{name, visible_text};
+use crate::services::files::{PathContents, StoredContent};
+
+/// The most bytes of a text that a page shows.
+const SHOWN_BYTES_MAX: usize = 256 << 10;
+/// A larger picture is not shown, because the node may have to fetch it first.
+const PICTURE_BYTES_MAX: u64 = 64 << 20;
+
+/// The types that browsers show as pictures.
+const PICTURE_TYPES: [&str; 8] = [
+    "image/avif", "image/bmp", "image/gif", "image/jpeg", "image/png", "image/svg+xml", "image/webp", "image/x-icon",
+];
+
+pub(super) fn picture_type(place: &VolumePlace<'_>) -> Option<&'static str> {
+    Some(media_type_of(&place.path)).filter(|it| PICTURE_TYPES.contains(it))
+}
+
+/// The content of one version of a file.
+pub(crate) enum FilePreview {
+    Text(String),
+    Other(Markup),
+}
+
+impl FilePreview {
+    pub(super) fn new(
+        (place, at): (&VolumePlace<'_>, Option<&str>),
+        description: &EntryDescription,
+        content: StoredContent,
+    ) -> Self {
+        let (size, is_link) = (description.size, description.kind == "link");
+        Self::Other(match content {
+            StoredContent::Buffered(target) if is_link => html! { p.remark { "A symbolic link to " (name(&target)) } },
+            _ if picture_type(place).is_some() && size <= PICTURE_BYTES_MAX => {
+                // The tag changes the address with the content, so that an update loads the picture.
+                let source = place.link("content").at(at).with("tag", &description.etag);
+                html! { img.preview src=(source) alt={ "Preview of " (visible_text(place.name())) }; }
+            }
+            StoredContent::Buffered(bytes) if is_utf8_text(&bytes, size) => {
+                return Self::Text(String::from_utf8_lossy(&bytes).into_owned());
+            }
+            StoredContent::Buffered(bytes) if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") => {
+                return Self::Text(text_file::decode(&bytes));
+            }
+            _ => html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } },
+        })
+    }
+
+    /// Reads a version. A version that cannot be read becomes a remark that says why.
+    pub(crate) async fn load(place: &VolumePlace<'_>, at: Option<&str>) -> Self {
+        match place.read(at, ListingQuery::default()).await {
+            Ok(PathContents::File { description, content, .. }) => Self::new((place, at), &description, content),
+            Ok(PathContents::Directory(_)) => Self::Other(html! { p.remark { "A folder" } }),
+            Err(error) => Self::Other(html! { p.remark { "Not shown: " (name(error.to_string())) } }),
+        }
+    }
+
+    /// Compares two versions, if both are text.
+    pub(crate) async fn compare(&self, new: &Self) -> PageResult<Option<TextComparison>> {
+        let (Self::Text(old), Self::Text(new)) = (self, new) else {
+            return Ok(None);
+        };
+        let (old, new) = (old.clone(), new.clone());
+        let task = tokio::task::spawn_blocking(move || TextComparison::new(&old, &new));
+        let failed = |error| PageError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, error);
+        task.await.map(Some).map_err(failed)
+    }
+
+    pub(crate) fn to_markup(&self) -> Markup {
+        match self {
+            Self::Other(markup) => markup.clone(),
+            Self::Text(text) if text.is_empty() => html! { p.remark { "The file is empty." } },
+            Self::Text(text) => html! {
+                // A parser drops the line break that directly follows `pre`.
+                pre.preview { "\n" (text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]) }
+                @if text.len() > SHOWN_BYTES_MAX { p.remark { "Only the start is shown. Download the file to see it all." } }
+            },
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Downloads and the event stream. The API serves both, with the session's token.
+//!
+//! Invariants: a stream ends with its session. Content is an attachment, and has no type that a
+//! browser would run as a page, a script or a style sheet.
+
+use hyper::body::Incoming;
+use hyper::{Request, Response, header};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use super::preview::picture_type;
+use crate::interfaces::api::OCTET_STREAM;
+use crate::interfaces::http::{HttpPeer, ResponseBody, send_while, set_header};
+use crate::interfaces::web::address::escape;
+use crate::interfaces::web::error::{PageError, PageResult};
+use crate::interfaces::web::request::PageRequest;
+use crate::interfaces::web::widgets::visible_text;
+
+async fn ask_api(
+    request: &PageRequest,
+    (mut sent, peer): (Request<Incoming>, HttpPeer),
+    target: &str,
+) -> PageResult<Response<ResponseBody>> {
+    *sent.uri_mut() = target.parse().map_err(PageError::invalid)?;
+    sent.extensions_mut().insert(request.credentials());
+    let (gateway, session) = (request.gateway.clone(), request.session.clone());
+    let mut response = gateway.api.call(sent, peer).await;
+    response.headers_mut().remove(header::WWW_AUTHENTICATE);
+    Ok(send_while(response, move || {
+        gateway.sessions.is_open(&session) && gateway.tokens.authorize(&session.token).is_some()
+    }))
+}
+
+pub(crate) async fn events(
+    request: &PageRequest,
+    sent: Request<Incoming>,
+    peer: HttpPeer,
+) -> PageResult<Response<ResponseBody>> {
+    ask_api(request, (sent, peer), "/v1/events").await
+}
+
+pub(crate) async fn download(
+    request: &PageRequest,
+    sent: Request<Incoming>,
+    peer: HttpPeer,
+) -> PageResult<Response<ResponseBody>> {
+    let (place, at) = (request.place()?, request.fields.text("at"));
+    if place.stat(at.as_deref()).await?.kind == "directory" {
+        return Err(PageError::invalid("a folder cannot be downloaded").hint("open it, and download its files"));
+    }
+    let mut target = format!("/v1/files/{}/{}", place.volume, escape(place.path.as_bytes()));
+    target.extend(at.map(|at| format!("?at={}", escape(at.as_bytes()))));
+    let mut response = ask_api(request, (sent, peer), &target).await?;
+    if response.status().is_success() {
+        let name = visible_text(place.name());
+        let name = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);
+        set_header(&mut response, header::CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}"));
+        set_header(&mut response, header::CONTENT_TYPE, picture_type(&place).unwrap_or(OCTET_STREAM));
+    }
+    Ok(response)
+}

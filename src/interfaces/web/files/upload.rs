@@ -1,0 +1,106 @@
+//! Receives one file from a form. The script sends dropped files in the same way, one by one.
+//!
+//! Invariant: an upload replaces a file only if the request has the tag of that file, which the
+//! script sends after it has asked the person.
+
+use std::io;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::{HeaderMap, Response, StatusCode, header};
+use maud::{Markup, html};
+
+use crate::fs::by_path::{PathEdit, WriteAttributes};
+use crate::interfaces::api::form::{FormDecoder, FormError};
+use crate::interfaces::http::{self, ResponseBody, drain_body, next_buffer};
+use crate::interfaces::web::error::PageResult;
+use crate::interfaces::web::layout::{ActionOutcome, is_from_script};
+use crate::interfaces::web::request::{PageRequest, VolumePlace};
+use crate::interfaces::web::widgets::{PageIcon, icon, name};
+use crate::services::files::{FilesError, UploadSource};
+
+pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
+    html! {
+        form #upload method="post" enctype="multipart/form-data" action=(folder.link("upload")) {
+            input.without-script type="file" name="file" required aria-label="File to upload";
+            button.primary { (icon(PageIcon::Upload)) "Upload" }
+        }
+    }
+}
+
+/// Answers with the tag of the entry that an upload would replace, or with nothing.
+pub(crate) async fn show_tag(request: &PageRequest) -> PageResult<Response<ResponseBody>> {
+    let target = request.place()?.below(request.fields.bytes("name"))?;
+    let tag = target.find(None).await?.map(|it| it.etag);
+    Ok(http::text(StatusCode::OK, tag.unwrap_or_default()))
+}
+
+struct UploadedForm {
+    body: Incoming,
+    decoder: FormDecoder,
+    /// Content that has arrived together with the file's name.
+    start: Option<Bytes>,
+}
+
+#[async_trait]
+impl UploadSource for UploadedForm {
+    async fn next_buffer(&mut self) -> io::Result<Option<Bytes>> {
+        if self.start.is_some() {
+            return Ok(self.start.take());
+        }
+        let decoded = match next_buffer(&mut self.body).await? {
+            Some(buffer) => self.decoder.decode(&buffer).map(Some),
+            None => self.decoder.finish().map(|()| None),
+        };
+        decoded.map_err(io::Error::other)
+    }
+}
+
+impl UploadedForm {
+    /// Reads until the file begins.
+    async fn read_name(&mut self) -> PageResult<String> {
+        loop {
+            let buffer = self.next_buffer().await.map_err(FilesError::from_upload)?;
+            match (self.decoder.file_name(), buffer) {
+                (Some(name), start @ Some(_)) => {
+                    self.start = start;
+                    return Ok(name.to_owned());
+                }
+                (None, Some(nothing)) if nothing.is_empty() => {}
+                _ => return Err(FormError::NoFile.into()),
+            }
+        }
+    }
+
+    async fn store<'a>(&mut self, request: &'a PageRequest) -> PageResult<VolumePlace<'a>> {
+        let (folder, own_name) = (request.place()?, self.read_name().await?);
+        // The script names the file itself, because a form garbles quotes and line breaks.
+        let target = folder.below(match request.fields.bytes("name") {
+            [] => own_name.as_bytes(),
+            given => given,
+        })?;
+        let edit = PathEdit::Write(WriteAttributes::default());
+        target.change(edit, request.fields.text("replaces"), self).await?;
+        Ok(target)
+    }
+}
+
+pub(crate) async fn receive(
+    request: &PageRequest,
+    headers: &HeaderMap,
+    body: Incoming,
+) -> PageResult<ActionOutcome> {
+    let media_type = headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let decoder = FormDecoder::for_media_type(media_type.unwrap_or_default())?;
+    let mut form = UploadedForm { body, decoder: decoder.ok_or(FormError::NoFile)?, start: None };
+    let stored = form.store(request).await;
+    // A browser that is still sending would miss a refusal if the connection closed.
+    tokio::spawn(drain_body(form.body));
+    let file = stored?;
+    let next = file.parent_or_self().link("files");
+    Ok(match is_from_script(headers) {
+        true => ActionOutcome { next, notice: None },
+        false => ActionOutcome::done(next, &html! { "Uploaded " (name(file.name())) "." }),
+    })
+}

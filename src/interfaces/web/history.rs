@@ -1,0 +1,151 @@
+//! The view History: the timeline of a volume, a directory or a file.
+//!
+//! Invariant: `cellfs log` gives the versions, and the event service tells what each has changed. A
+//! token sees no entry and no path that its event stream would have left out.
+
+pub(super) mod change;
+pub(super) mod deleted;
+pub(super) mod restore;
+
+use std::str::FromStr;
+
+use maud::{Markup, html};
+
+use super::error::PageResult;
+use super::layout::{MainTab, PageView};
+use super::request::VolumePlace;
+use super::widgets::{PageIcon, badge, breadcrumbs, empty_state, name, tabs, time, volume_choice};
+use crate::base::path::VolumePath;
+use crate::services::blocking::Blocking;
+use crate::services::events::reports::ChangedPath;
+use crate::services::events::versions::VersionChanges;
+use crate::services::history::commands::LogCommand;
+use crate::services::history::reports::LogEntry;
+
+const PAGE_VERSIONS: u16 = 30;
+/// The timeline ends here, because the whole log must fit one answer.
+const VERSIONS_MAX: u16 = 1_500;
+/// The paths that an entry of the timeline names.
+const NAMED_PATHS_MAX: usize = 4;
+
+/// Returns what each version has changed below its path, as far as the session may know.
+async fn describe_versions(
+    place: &VolumePlace<'_>,
+    versions: Vec<(String, VolumePath)>,
+) -> PageResult<Vec<Option<VersionChanges>>> {
+    let (request, volume) = (place.request, place.volume.clone());
+    let grant = (!request.is_owner()).then(|| request.grant.clone());
+    let described = request.gateway.events.blocking(move |events| {
+        let volume = events.volumes.require(Some(volume))?;
+        let describe = |(id, below): &(String, _)| events.describe_version(&volume, (id, below), grant.as_ref());
+        Ok(versions.iter().map(describe).collect())
+    });
+    Ok(described.await?)
+}
+
+/// Renders the top of the pages of this view. `current` is the name of the page.
+fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Markup> {
+    let pages = [("Timeline", "history"), ("Deleted files", "deleted")];
+    Ok(html! {
+        (volume_choice(&place.request.volumes()?, &place.volume, current))
+        header.title {
+            div {
+                (breadcrumbs(place, current, None))
+                h1 { "History" @if !place.path.is_root() { " of " (name(place.name())) } }
+            }
+            form.inline method="post" action=(place.link("files")) {
+                label {
+                    span { "Go back in time" span.without-script { " (UTC)" } }
+                    input type="datetime-local" name="at" required;
+                }
+                button { "Show" }
+            }
+        }
+        (tabs("Parts of the history", pages.map(|(text, page)| (text, place.link(page), page == current))))
+    })
+}
+
+fn change_badge(path: &ChangedPath) -> Markup {
+    match &*path.change {
+        "created" => badge("green", "Added"),
+        "deleted" => badge("red", "Deleted"),
+        "modified" => badge("blue", "Edited"),
+        _ => badge("gray", "Attributes"),
+    }
+}
+
+pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
+    let request = place.request;
+    let skip = request.parsed(("skip", "skip"), u16::from_str)?.unwrap_or(0).min(VERSIONS_MAX);
+    let end = skip + PAGE_VERSIONS;
+    let log = request.run(LogCommand {
+        volume: Some(place.volume.clone()),
+        path: Some(place.path.clone()),
+        limit: u32::from(end) + 1,
+    });
+    let mut log = match log.await {
+        // The error would tell a token whether a hidden file exists.
+        Err(_) if !request.is_owner() => Vec::new(),
+        log => log?,
+    };
+    let has_more = log.len() > end.into() && place.is_visible(None).await;
+    log.truncate(end.into());
+    log.drain(..log.len().min(skip.into()));
+    let path_then = |entry: &LogEntry| entry.path.clone().unwrap_or_else(|| place.path.clone());
+    let versions = log.iter().map(|it| (it.id.clone(), path_then(it))).collect();
+    let mut entries: Vec<_> = log.iter().zip(describe_versions(place, versions).await?).collect();
+    entries.retain(|(_, changes)| changes.is_some() || request.is_owner());
+    let body = html! {
+        (heading(place, "history")?)
+        section #timeline.card.flush data-live aria-label="Timeline" {
+            @if entries.is_empty() {
+                (empty_state(PageIcon::Clock, "There are no changes to show."))
+            } @else {
+                ol.timeline {
+                    @for (entry, changes) in &entries {
+                        (timeline_entry(&place.with_path(path_then(entry)), entry, changes.as_ref()))
+                    }
+                }
+            }
+            @if has_more || skip > 0 {
+                footer {
+                    @if skip > 0 { a href=(place.link("history")) { "Latest changes" } }
+                    @if has_more && end <= VERSIONS_MAX {
+                        a.button.small href=(place.link("history").with("skip", end.to_string())) { "Older changes" }
+                    } @else if has_more {
+                        span.muted { "To see more, open the history of a folder or a file, or go back in time." }
+                    }
+                }
+            }
+        }
+    };
+    Ok(PageView::new(MainTab::History, "History", body))
+}
+
+fn timeline_entry(place: &VolumePlace<'_>, entry: &LogEntry, changes: Option<&VersionChanges>) -> Markup {
+    let paths = changes.map_or(&[][..], |it| &it.paths);
+    // The files of a new or deleted directory say more than the directory.
+    let has_files = paths.iter().any(|it| it.kind != "directory");
+    let paths: Vec<_> = paths.iter().filter(|it| !has_files || it.kind != "directory").collect();
+    let is_gone = entry.expired || entry.purged;
+    let is_deletion = entry.what.iter().any(|it| it == "deleted");
+    html! {
+        li {
+            div.when { (time(entry.time)) span.muted { (name(changes.map_or(&entry.author, |it| &it.author))) } }
+            ul.paths {
+                @for path in paths.iter().take(NAMED_PATHS_MAX) {
+                    li { (change_badge(path)) a href=(place.with_path(path.path.clone()).link("history")) { (name(path.path.as_bytes())) } }
+                }
+                @if let more @ 1.. = paths.len().saturating_sub(NAMED_PATHS_MAX) {
+                    li.muted { "and " @if changes.is_some_and(|it| it.is_truncated) { "over " } (more) " more" }
+                }
+                @if changes.is_none() { li { (name(&entry.summary)) } }
+                @if is_gone && !entry.id.is_empty() { li.muted { "The content of this version is no longer kept." } }
+            }
+            div.actions {
+                @if changes.is_some() { a.button.small href=(place.link("change").with("id", &entry.id)) { "Changes" } }
+                @if !is_gone && !is_deletion { a.button.small href=(place.link("files").at(Some(&entry.id))) { "Open" } }
+            }
+        }
+    }
+}

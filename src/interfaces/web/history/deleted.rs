@@ -1,0 +1,86 @@
+//! The list of deleted files, each with a button that brings it back.
+
+use std::str::FromStr;
+
+use maud::{Markup, html};
+
+use super::heading;
+use crate::base::readable::format_bytes;
+use crate::interfaces::web::error::PageResult;
+use crate::interfaces::web::layout::{MainTab, PageView};
+use crate::interfaces::web::request::VolumePlace;
+use crate::interfaces::web::widgets::{PageIcon, badge, empty_state, name, time, visible_text};
+use crate::services::history::commands::DeletedFilesCommand;
+use crate::services::history::reports::DeletedFile;
+
+const FIRST_ROWS: u32 = 100;
+const ROWS_MAX: u32 = 1_600;
+
+pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
+    let request = place.request;
+    let limit = request.parsed(("rows", "rows"), u32::from_str)?;
+    let limit = limit.unwrap_or(FIRST_ROWS).clamp(1, ROWS_MAX);
+    let deleted = request.run(DeletedFilesCommand {
+        volume: Some(place.volume.clone()),
+        below: place.path.clone(),
+        since: None,
+        limit,
+    });
+    let deleted = deleted.await?;
+    let mut rows = Vec::new();
+    for file in &deleted.files {
+        let former = place.with_path(file.path.clone());
+        if former.is_visible(Some(&file.revision)).await {
+            rows.push(row(&former, file));
+        }
+    }
+    let folder = deleted.directory.as_ref().filter(|_| request.is_owner() && request.may_write());
+    let body = html! {
+        (heading(place, "deleted")?)
+        section #deleted.card.flush data-live aria-label="Deleted files" {
+            @if let Some(folder) = folder {
+                header {
+                    p { "The folder " strong { (name(folder.path.as_bytes())) } " was deleted." }
+                    a.button.small href=(place.with_path(folder.path.clone()).link("restore").at(Some(&folder.revision))) { "Restore the whole folder" }
+                }
+            }
+            @if rows.is_empty() {
+                (empty_state(PageIcon::Trash, "There are no deleted files here."))
+            } @else {
+                table.records {
+                    thead { tr { th { "File" } th { "Deleted" } th { "By" } th { "Size" } th { span.unseen { "Actions" } } } }
+                    tbody { @for row in &rows { (row) } }
+                }
+                @if deleted.more {
+                    footer {
+                        span.muted { "More files were deleted earlier. The history of a folder lists only its own." }
+                        @if limit < ROWS_MAX { a.button.small href=(place.link("deleted").with("rows", (4 * limit).to_string())) { "Show more" } }
+                    }
+                }
+            }
+        }
+    };
+    Ok(PageView::new(MainTab::History, "Deleted files", body))
+}
+
+fn row(place: &VolumePlace<'_>, file: &DeletedFile) -> Markup {
+    let (at, is_gone) = (Some(file.revision.as_str()), file.expired || file.purged);
+    let shown = name(file.path.as_bytes());
+    html! {
+        tr {
+            th scope="row" { @if is_gone { (shown) } @else { a href=(place.link("files").at(at)) { (shown) } } }
+            td data-label="Deleted" { (time(file.time)) }
+            td data-label="By" { @if !file.name.is_empty() { (name(&file.name)) } }
+            td data-label="Size" { @if let Some(size) = file.size { (format_bytes(size)) } }
+            td.end {
+                @if is_gone {
+                    (badge("gray", if file.purged { "Purged" } else { "Expired" }))
+                } @else if place.request.may_write() {
+                    form method="post" action=(place.link("restore").at(at)) {
+                        button.small aria-label={ "Restore " (visible_text(file.path.as_bytes())) } { "Restore" }
+                    }
+                }
+            }
+        }
+    }
+}

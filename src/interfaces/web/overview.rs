@@ -1,0 +1,215 @@
+//! The view Overview: whether all is well, whether the machine may be switched off, the nodes, the
+//! transfers and the charts. It shows what `cellfs status` and the metrics show.
+
+mod charts;
+mod departure;
+mod picture;
+mod usage;
+
+use maud::{Markup, html};
+
+pub(super) use self::departure::DepartureCheck;
+pub(super) use self::usage::UsageHistory;
+use super::error::PageResult;
+use super::layout::{MainTab, PageView};
+use super::request::PageRequest;
+use super::widgets::{PageIcon, badge, icon, name, sentence, time};
+use crate::base::readable::{format_bytes, format_count, format_seconds};
+use crate::services::blocking::Blocking;
+use crate::services::handover::reports::HealthColor;
+use crate::services::health::commands::{HealthCommand, StatusCommand, SummaryCommand, TrafficCommand};
+use crate::services::health::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
+use crate::services::replication::reports::{Backlog, PeerStatus};
+
+pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
+    let (summary, health, mut status, traffic) = futures::try_join!(
+        request.run(SummaryCommand),
+        request.run(HealthCommand),
+        request.run(StatusCommand),
+        request.run(TrafficCommand::Progress),
+    )?;
+    status.peers.retain(|it| !matches!(&*it.state, "left" | "forgotten"));
+    status.peers.sort_by(|a, b| a.name.cmp(&b.name));
+    // The check names files, including those that a token may not see.
+    let departure = match request.is_owner() {
+        true => Some(departure::describe(request, &status, &traffic).await),
+        false => None,
+    };
+    let samples = request.gateway.usage.blocking(|it| Ok(it.sample())).await?;
+    let body = html! {
+        section #health.card.hero data-live { (headline(&summary, &health, &status)) }
+        div.columns {
+            div.stacked {
+                @if let Some(verdict) = departure { section #departure.card data-live { (verdict) } }
+                section #transfers.card.grow data-live { (transfers(&status, &traffic)) }
+            }
+            section #picture.card data-live { h2 { "Connections" } (picture::draw(&status)) }
+        }
+        section #nodes.card data-live {
+            header {
+                h2 { "Nodes" }
+                @if request.is_owner() { a.button.small href="cell" { (icon(PageIcon::Plus)) "Add a machine" } }
+            }
+            (node_table(&status, &traffic))
+        }
+        div.columns {
+            section #traffic.card data-live { (charts::traffic(&samples)) }
+            section #disk.card data-live { (charts::disk(&samples)) }
+        }
+    };
+    Ok(PageView::new(MainTab::Overview, "Overview", body).polled_every(2))
+}
+
+fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus) -> Markup {
+    let (color, symbol) = match health.status {
+        HealthColor::Green if summary.is_settled => ("green", PageIcon::Check),
+        HealthColor::Green => ("blue", PageIcon::Pulse),
+        other => (other.name(), PageIcon::Warning),
+    };
+    let is_reason = |text: &&String| health.reasons.iter().any(|it| it.message == **text);
+    let warnings: Vec<_> = status.warnings.iter().filter(|it| !is_reason(it)).collect();
+    let verdict = match health.status {
+        HealthColor::Green => "healthy",
+        HealthColor::Yellow => "working, but needs attention",
+        HealthColor::Red => "in trouble",
+    };
+    html! {
+        div.verdict {
+            span.disc.(color) { (icon(symbol)) }
+            div {
+                h1 { (sentence(&summary.sentence)) }
+                p.muted { (name(&status.name)) " is " (verdict) "." }
+            }
+        }
+        @if summary.conflicts > 0 || health.reasons.len() + warnings.len() > 0 {
+            ul.reasons {
+                @if summary.conflicts > 0 {
+                    li { (badge("yellow", "Conflict")) span {
+                        (format_count(summary.conflicts, "file has", "files have")) " several versions. "
+                        a href="conflicts" { "Choose which to keep" }
+                    } }
+                }
+                @for reason in &health.reasons {
+                    @let word = if reason.status == HealthColor::Red { "Problem" } else { "Warning" };
+                    li { (badge(reason.status.name(), word)) span { (sentence(&reason.message)) } }
+                }
+                @for warning in warnings { li { (badge("gray", "Note")) span { (sentence(warning)) } } }
+            }
+        }
+    }
+}
+
+/// Returns the color and the word for a peer's state.
+fn peer_state(peer: &PeerStatus) -> (&'static str, &'static str) {
+    match &*peer.state {
+        "connected" => ("green", "Online"),
+        "unreachable" => ("gray", "Offline"),
+        _ => ("blue", "Reachable"),
+    }
+}
+
+fn describe_path(peer: &PeerStatus, status: &NodeStatus) -> Markup {
+    let forwarder = peer.via.first().and_then(|id| status.peers.iter().find(|it| it.node == *id));
+    html! {
+        @match (peer.path.as_deref(), forwarder, peer.last_seen) {
+            (Some(_), Some(forwarder), _) => { "Through " (name(&forwarder.name)) },
+            (Some("local"), ..) => "Local network",
+            (Some("direct"), ..) => "Direct",
+            (Some("tcp"), ..) => "Direct, over TCP",
+            (Some("on-demand"), ..) => "Connects when needed",
+            (Some(_), ..) => "Through another node",
+            (None, _, Some(seen)) => { "Last seen " (time(seen)) },
+            (None, ..) => "None",
+        }
+        @if let Some(ms) = peer.rtt_ms.filter(|_| peer.path.is_some()) { ", " (ms.max(1)) " ms" }
+    }
+}
+
+fn describe_backlog(backlog: &Backlog) -> String {
+    let waiting = format_count(backlog.files_waiting, "large file", "large files");
+    match (backlog.bytes_left, backlog.files_waiting) {
+        (0, 0) => "The latest changes".to_owned(),
+        (0, _) => waiting,
+        (bytes, 0) => format_bytes(bytes),
+        (bytes, _) => format!("{}, then {waiting}", format_bytes(bytes)),
+    }
+}
+
+fn describe_lack(peer: &PeerStatus, traffic: &TrafficReport) -> String {
+    match (traffic.sending.iter().find(|it| it.name == peer.name), peer.lag) {
+        (Some(member), _) if member.silent => "Unknown: it does not answer".to_owned(),
+        (Some(member), _) => describe_backlog(&member.backlog),
+        (None, Some(commits @ 1..)) => format_count(commits, "change", "changes"),
+        (None, Some(0)) if peer.state == "connected" => "Nothing".to_owned(),
+        (None, _) => "Unknown".to_owned(),
+    }
+}
+
+fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
+    let free = |bytes: Option<u64>| bytes.map_or_else(|| "Unknown".to_owned(), format_bytes);
+    let own_lack = traffic.receiving.as_ref().map(describe_backlog);
+    html! {
+        table.records {
+            thead { tr { th { "Node" } th { "State" } th { "Path" } th { "Lacks" } th { "Free space" } } }
+            tbody {
+                tr {
+                    th scope="row" { (name(&status.name)) }
+                    td { (badge("blue", "This node")) }
+                    td {}
+                    td data-label="Lacks" { (own_lack.as_deref().unwrap_or("Nothing")) }
+                    td data-label="Free space" { (free(status.free_bytes)) }
+                }
+                @for peer in &status.peers {
+                    @let (color, state) = peer_state(peer);
+                    tr {
+                        th scope="row" { (name(&peer.name)) }
+                        td { (badge(color, state)) }
+                        td data-label="Path" { (describe_path(peer, status)) }
+                        td data-label="Lacks" { (describe_lack(peer, traffic)) }
+                        td data-label="Free space" { (free(peer.free_bytes)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders one transfer. The node knows only what is left, so the script fills the bar from the
+/// most that it has seen.
+fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
+    let seconds = backlog.bytes_left.checked_div(backlog.rate).filter(|it| *it > 0);
+    html! {
+        li {
+            label {
+                strong { (title) }
+                progress data-transfer=(key) data-left=(backlog.bytes_left) {}
+            }
+            p.muted {
+                (describe_backlog(backlog)) " to go"
+                @if backlog.rate > 0 { ", at " (format_bytes(backlog.rate)) "/s" }
+                @if let Some(seconds) = seconds { ", about " (format_seconds(seconds)) " left" }
+            }
+            @if let Some(why) = &backlog.stall { p { (sentence(why)) } }
+        }
+    }
+}
+
+fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
+    let sending: Vec<_> = traffic.sending.iter().filter(|it| !it.silent).collect();
+    html! {
+        h2 { "Transfers" }
+        @if traffic.paused {
+            p { "This node is paused. " code { "cellfs resume" } " continues." }
+        } @else if sending.is_empty() && traffic.receiving.is_none() {
+            p.muted { "Nothing is on its way." }
+        } @else {
+            ul.transfers {
+                @if let Some(backlog) = &traffic.receiving { (transfer(&html! { "Receiving" }, "", backlog)) }
+                @for member in sending {
+                    (transfer(&html! { "Sending to " (name(&member.name)) }, &member.name, &member.backlog))
+                }
+            }
+        }
+        @for why in status.transfer.iter().flat_map(|it| &it.stuck) { p { (sentence(why)) } }
+    }
+}

@@ -1,0 +1,236 @@
+//! A request of a browser that has signed in: its parameters, its rights, and its ways to the node.
+
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Limited};
+use hyper::StatusCode;
+use hyper::body::Incoming;
+
+use super::WebGateway;
+use super::address::{FormFields, PageAddress};
+use super::error::{PageError, PageResult};
+use super::sessions::WebSession;
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::VolumeName;
+use crate::base::listing::{EntryDescription, ListingQuery};
+use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
+use crate::control::Command;
+use crate::fs::by_path::{PathChange, PathEdit, PathRefusal};
+use crate::services::files::{
+    ClientCredentials, FilesCall, FilesError, FilesResult, PathContents, ReadTarget, UploadSource,
+    WriteOperation,
+};
+use crate::services::volumes::commands::PathRequest;
+
+const FORM_BYTES_MAX: usize = 64 << 10;
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The page reads and writes on this node, like a mounted folder.
+const DEMAND: ConsistencyDemand = ConsistencyDemand {
+    level: ConsistencyLevel::Lazy,
+    timeout: Duration::from_secs(5),
+};
+
+/// Reads the fields of a form without files.
+pub(super) async fn read_form(body: Incoming) -> PageResult<FormFields> {
+    let whole = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, FORM_BYTES_MAX).collect());
+    match whole.await {
+        Ok(Ok(whole)) => Ok(FormFields::parse(&whole.to_bytes())),
+        _ => Err(PageError::invalid("the form is too long, or did not arrive")),
+    }
+}
+
+pub(super) struct PageRequest {
+    pub(super) gateway: WebGateway,
+    pub(super) session: Arc<WebSession>,
+    /// What the session's token permitted when the request arrived.
+    pub(super) grant: AccessGrant,
+    pub(super) fields: FormFields,
+}
+
+impl PageRequest {
+    pub(super) fn new(
+        gateway: WebGateway,
+        session: Arc<WebSession>,
+        grant: AccessGrant,
+        fields: FormFields,
+    ) -> Self {
+        Self {
+            gateway,
+            session,
+            grant,
+            fields,
+        }
+    }
+
+    pub(super) fn is_owner(&self) -> bool {
+        self.session.is_owner
+    }
+
+    /// Whether the page offers changes of files. The service decides again for each change.
+    pub(super) fn may_write(&self) -> bool {
+        self.grant.rights >= AccessRights::Write && !self.gateway.options.read_only
+    }
+
+    pub(super) fn credentials(&self) -> ClientCredentials {
+        ClientCredentials::Token(self.session.token.clone())
+    }
+
+    /// Runs a command with the node's full rights. For a token, the caller filters the answer.
+    pub(super) async fn run<C: Command<Stream = ()>>(&self, command: C) -> PageResult<C::Answer> {
+        Ok(self.gateway.commands.call(command).await?)
+    }
+
+    /// Parses a field that the person knows as `label`.
+    pub(super) fn parsed<T, E: Display>(
+        &self,
+        (name, label): (&str, &str),
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> PageResult<Option<T>> {
+        let parsed = self.fields.text(name).map(|text| parse(&text)).transpose();
+        parsed.map_err(|why| PageError::invalid(format!("{label}: {why}")))
+    }
+
+    /// Returns a field that must be filled in.
+    pub(super) fn required(&self, name: &str) -> PageResult<String> {
+        let missing = || PageError::invalid(format!("the {name} is missing"));
+        self.fields.text(name).ok_or_else(missing)
+    }
+
+    /// Returns the volumes on this node of which the session may see a part.
+    pub(super) fn volumes(&self) -> PageResult<Vec<VolumeName>> {
+        Ok(self.gateway.files.list_volumes(&self.credentials())?)
+    }
+
+    pub(super) fn volume(&self) -> PageResult<VolumeName> {
+        let named = self.parsed(("volume", "volume"), VolumeName::from_str)?;
+        let chosen = named.or_else(|| self.grant.volume.clone());
+        Ok(chosen.unwrap_or_else(|| self.gateway.options.volume.clone()))
+    }
+
+    /// Returns the place that the request is about, if the session may see it. Without a path, that
+    /// is the topmost place that the session may see.
+    pub(super) fn place(&self) -> PageResult<VolumePlace<'_>> {
+        let path = VolumePath::new(self.fields.bytes("path")).map_err(PageError::invalid)?;
+        let path = if path.is_root() { self.grant.path.clone() } else { path };
+        let (volume, client) = (self.volume()?, (&self.credentials(), AccessRights::Read));
+        self.gateway.files.check_scope(client, &volume, [&path])?;
+        Ok(VolumePlace {
+            request: self,
+            volume,
+            path,
+        })
+    }
+}
+
+/// A path in a volume, as one session sees it.
+#[derive(Clone)]
+pub(super) struct VolumePlace<'a> {
+    pub(super) request: &'a PageRequest,
+    pub(super) volume: VolumeName,
+    pub(super) path: VolumePath,
+}
+
+impl VolumePlace<'_> {
+    pub(super) fn with_path(&self, path: VolumePath) -> Self {
+        Self {
+            request: self.request,
+            volume: self.volume.clone(),
+            path,
+        }
+    }
+
+    /// Returns the place at a relative path, which cannot lead upwards.
+    pub(super) fn below(&self, relative: &[u8]) -> PageResult<Self> {
+        let path = VolumePath::new(&[self.path.as_bytes(), relative].join(&b'/'));
+        Ok(self.with_path(path.map_err(PageError::invalid)?))
+    }
+
+    /// Returns the directory above, unless the session's scope ends here.
+    pub(super) fn parent_or_self(&self) -> Self {
+        let mut names = self.path.names();
+        if self.path != self.request.grant.path {
+            names.pop();
+        }
+        self.with_path(VolumePath::from_names(&names))
+    }
+
+    /// Returns the last part of the path, or the volume's name for the root.
+    pub(super) fn name(&self) -> &[u8] {
+        let last = self.path.as_bytes().rsplit(|byte| *byte == b'/').next();
+        (last.filter(|it| !it.is_empty())).unwrap_or_else(|| self.volume.as_str().as_bytes())
+    }
+
+    /// Returns the address of a page about this place.
+    pub(super) fn link(&self, page: &'static str) -> PageAddress {
+        let address = PageAddress::new(page).with("volume", self.volume.as_str());
+        address.with("path", self.path.as_bytes())
+    }
+
+    pub(super) fn to_command(&self) -> PathRequest {
+        PathRequest {
+            volume: Some(self.volume.clone()),
+            path: self.path.clone(),
+        }
+    }
+
+    pub(super) fn call(&self) -> FilesCall {
+        FilesCall::new(self.request.credentials(), self.volume.clone(), DEMAND)
+    }
+
+    pub(super) async fn stat(&self, at: Option<&str>) -> FilesResult<EntryDescription> {
+        let (files, at) = (&self.request.gateway.files, at.map(str::to_owned));
+        let status = files.stat(&mut self.call(), self.path.clone(), at).await?;
+        Ok(status.description)
+    }
+
+    /// Like [`Self::stat`], and returns `None` if the session sees nothing here.
+    pub(super) async fn find(&self, at: Option<&str>) -> FilesResult<Option<EntryDescription>> {
+        match self.stat(at).await {
+            Err(FilesError::Path(PathRefusal::NotFound(_)) | FilesError::BeforeFirstState) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Returns whether a command's answer may name this place to the session.
+    pub(super) async fn is_visible(&self, at: Option<&str>) -> bool {
+        self.request.is_owner() || self.stat(at).await.is_ok()
+    }
+
+    pub(super) async fn read(&self, at: Option<&str>, page: ListingQuery) -> FilesResult<PathContents> {
+        let (path, at) = (self.path.clone(), at.map(str::to_owned));
+        let target = ReadTarget::Path { path, at, page };
+        self.request.gateway.files.read(&mut self.call(), target).await
+    }
+
+    /// Changes the entry if it still has the tag `seen`, or without a tag if there is no entry.
+    pub(super) async fn change(
+        &self,
+        edit: PathEdit,
+        seen: Option<String>,
+        content: &mut dyn UploadSource,
+    ) -> PageResult<()> {
+        let is_new = seen.is_none();
+        let conditions = RequestConditions {
+            if_none_match: is_new.then(|| vec!["*".to_owned()]),
+            if_match: seen.map(|tag| vec![tag]),
+            ..RequestConditions::default()
+        };
+        let path = self.path.clone();
+        let operation = WriteOperation::Paths(vec![PathChange { path, edit, conditions }]);
+        let files = &self.request.gateway.files;
+        match files.write(&mut self.call(), operation, content).await {
+            Ok(_) => Ok(()),
+            Err(FilesError::Path(PathRefusal::ConditionFailed(path, _))) if is_new => {
+                let taken = PageError::new(StatusCode::CONFLICT, format!("/{path} exists already"));
+                Err(taken.hint("nothing was changed. Choose another name, or delete it first"))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}

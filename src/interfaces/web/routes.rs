@@ -1,0 +1,127 @@
+//! The pages and actions of a session, and who may use each.
+//!
+//! Invariant: whatever [`show_page`] and [`act`] do not name themselves needs the link of
+//! `cellfs web`. A `GET` shows or asks; the `POST` to the same name acts.
+
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode};
+
+use super::cell::{copies, machines, mirrors, retention, tokens};
+use super::error::{PageError, PageResult};
+use super::files::{edits, streams, upload};
+use super::history::{change, deleted, restore};
+use super::layout::{self, ActionOutcome, PageView};
+use super::request::{PageRequest, read_form};
+use super::{conflicts, files, history, overview, sign_in};
+use crate::base::sync::lock;
+use crate::interfaces::http::{self, HttpPeer, ResponseBody};
+
+/// Answers a request of a session.
+pub(super) async fn answer(
+    mut request: PageRequest,
+    page: &str,
+    sent: Request<Incoming>,
+    peer: HttpPeer,
+) -> Response<ResponseBody> {
+    let (head, body) = sent.into_parts();
+    let result = match (head.method == Method::POST, page) {
+        (true, "sign-out") => Ok(sign_in::sign_out(&request, (&head.headers, peer))),
+        (true, _) => post(&mut request, page, &head, body).await,
+        (false, "") => Ok(layout::redirect(match request.grant.is_unscoped() {
+            true => "overview",
+            false => "files",
+        })),
+        (false, "session") => Ok(http::text(StatusCode::OK, "signed in\n")),
+        (false, "content") => streams::download(&request, Request::from_parts(head, body), peer).await,
+        (false, "events") => streams::events(&request, Request::from_parts(head, body), peer).await,
+        (false, "tag") => upload::show_tag(&request).await,
+        (false, _) => show_page(&request, page).await.map(|view| {
+            // An update in the background must leave the notice to the page that the person opens.
+            let is_opened = head.method == Method::GET && !layout::is_from_script(&head.headers);
+            let notice = is_opened.then(|| lock(&request.session.notice).take());
+            layout::full_page(&request, &view, notice.flatten())
+        }),
+    };
+    result.unwrap_or_else(|error| layout::full_error(&request, &error))
+}
+
+async fn post(
+    request: &mut PageRequest,
+    page: &str,
+    head: &Parts,
+    body: Incoming,
+) -> PageResult<Response<ResponseBody>> {
+    let outcome = match page {
+        "upload" => upload::receive(request, &head.headers, body).await?,
+        _ => {
+            request.fields.extend(read_form(body).await?);
+            act(request, page).await?
+        }
+    };
+    *lock(&request.session.notice) = outcome.notice;
+    Ok(layout::after_action(&head.headers, outcome.next))
+}
+
+fn require_owner(request: &PageRequest) -> PageResult<()> {
+    request.is_owner().then_some(()).ok_or_else(|| {
+        PageError::forbidden("a token cannot open this page")
+            .hint("to manage the cell, run `cellfs web` on the node and open its link")
+    })
+}
+
+fn no_such_page() -> PageError {
+    PageError::new(StatusCode::NOT_FOUND, "there is no such page")
+}
+
+async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
+    match page {
+        "overview" if request.grant.is_unscoped() => return overview::show(request).await,
+        "files" => return files::show(&request.place()?).await,
+        "new-folder" => return Ok(edits::ask_new_folder(&request.place()?)),
+        "rename" => return edits::ask_rename(&request.place()?).await,
+        "delete" => return edits::ask_delete(&request.place()?).await,
+        "history" => return history::show(&request.place()?).await,
+        "change" => return change::show(&request.place()?).await,
+        "deleted" => return deleted::show(&request.place()?).await,
+        "restore" => return restore::ask(&request.place()?).await,
+        "conflicts" => return conflicts::show(request).await,
+        _ => require_owner(request)?,
+    }
+    match page {
+        "cell" => machines::show(request).await,
+        "admit" => machines::ask_admit(request),
+        "tokens" => tokens::show(request).await,
+        "revoke" => tokens::ask_revoke(request),
+        "copies" => copies::show(request).await,
+        "set-copies" => copies::ask(request).await,
+        "retention" => retention::show(request).await,
+        "set-retention" => retention::ask(request).await,
+        "mirrors" => mirrors::show(request).await,
+        "remove-mirror" => mirrors::ask_remove(request).await,
+        _ => Err(no_such_page()),
+    }
+}
+
+async fn act(request: &PageRequest, page: &str) -> PageResult<ActionOutcome> {
+    match page {
+        "files" => return Ok(files::navigate(&request.place()?)),
+        "new-folder" => return edits::make_folder(&request.place()?).await,
+        "rename" => return edits::rename(&request.place()?).await,
+        "delete" => return edits::delete(&request.place()?).await,
+        "restore" => return restore::apply(&request.place()?).await,
+        "resolve" => return conflicts::resolve(&request.place()?).await,
+        _ => require_owner(request)?,
+    }
+    match page {
+        "invite" => machines::invite(request).await,
+        "admit" => machines::admit(request).await,
+        "tokens" => tokens::create(request).await,
+        "revoke" => tokens::revoke(request).await,
+        "set-copies" => copies::apply(request).await,
+        "set-retention" => retention::apply(request).await,
+        "mirrors" => mirrors::add(request).await,
+        "remove-mirror" => mirrors::remove(request).await,
+        _ => Err(no_such_page()),
+    }
+}
