@@ -61,5 +61,6 @@ mod system;
 mod trouble;
 mod two_nodes;
 mod watching;
+mod web;
 mod whole_cell;
 mod xattr;

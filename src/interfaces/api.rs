@@ -28,8 +28,8 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
-use self::error::{ApiError, ApiResult};
 pub(super) use self::error::status_of;
+use self::error::{ApiError, ApiResult};
 pub(super) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
 use self::query::QueryParameters;
 use self::request::ApiRequest;

@@ -53,8 +53,16 @@ const NO_KEY: &str = "start";
 /// The name, the media type and the content of each file that the page loads.
 const ASSETS: [(&str, &str, &str); 3] = [
     ("page.css", "text/css", include_str!("web/assets/page.css")),
-    ("page.js", "text/javascript", include_str!("web/assets/page.js")),
-    ("icon.svg", "image/svg+xml", include_str!("web/assets/icon.svg")),
+    (
+        "page.js",
+        "text/javascript",
+        include_str!("web/assets/page.js"),
+    ),
+    (
+        "icon.svg",
+        "image/svg+xml",
+        include_str!("web/assets/icon.svg"),
+    ),
 ];
 
 /// Serves the web page, and passes all other requests to the API.

@@ -29,6 +29,7 @@ use crate::storage::git::repo::{BareRepo, StoredHistory};
 
 pub mod change_time;
 pub mod conflicts;
+pub mod deleted;
 pub mod error;
 mod expired;
 pub mod file;

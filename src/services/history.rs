@@ -2,6 +2,7 @@
 
 pub mod commands;
 mod conflicts;
+mod deleted;
 mod diff;
 pub mod reports;
 pub(crate) mod restore;
@@ -46,6 +47,10 @@ impl From<HistoryError> for CommandError {
             | HistoryError::Expired { .. }
             | HistoryError::UnknownOrExpired { .. } => f.hint(LOG),
             HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
+            HistoryError::NotDeleted(_) => f.hint(
+                "add --at TIME for an earlier state; `cellfs deleted` lists the deleted files",
+            ),
+            HistoryError::NoDeletion(_) => f.hint("`cellfs deleted` lists the deleted files"),
             HistoryError::NotThen { path, .. } => {
                 f.hint(format!("see when it existed: cellfs log {}", word(path)))
             }

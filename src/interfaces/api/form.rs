@@ -135,7 +135,9 @@ impl FormDecoder {
             return Err(FormError::Encoded);
         }
         // Browsers always quote the name, and escape the quotes in it.
-        let quoted = sent.split_once("; filename=\"").and_then(|it| it.1.split_once('"'));
+        let quoted = sent
+            .split_once("; filename=\"")
+            .and_then(|it| it.1.split_once('"'));
         self.file_name = quoted.map(|(name, _)| name.to_owned());
         match std::mem::replace(&mut self.has_file, true) {
             true => Err(FormError::SeveralFiles),

@@ -78,5 +78,9 @@ fn open(link: &WebLink, state: &Path) -> io::Result<()> {
     durable::replace(&file, page.into_string().as_bytes(), 0o600)?;
     let mut opener = Command::new("xdg-open");
     opener.arg(file).process_group(0).stdin(Stdio::null());
-    opener.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
+    opener
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map(drop)
 }

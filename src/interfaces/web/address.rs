@@ -8,7 +8,11 @@ use maud::Render;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
 /// The bytes that are escaped in a parameter or a path.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b'_');
 
 /// Escapes bytes for a URL.
 pub(super) fn escape(bytes: &[u8]) -> impl fmt::Display {
@@ -59,7 +63,9 @@ impl FormFields {
     pub(super) fn parse(encoded: &[u8]) -> Self {
         let decode = |part: Option<&[u8]>| {
             let bytes = part.unwrap_or_default().iter();
-            let spaced: Vec<u8> = bytes.map(|it| if *it == b'+' { b' ' } else { *it }).collect();
+            let spaced: Vec<u8> = bytes
+                .map(|it| if *it == b'+' { b' ' } else { *it })
+                .collect();
             percent_decode(&spaced).collect()
         };
         let pairs = encoded.split(|byte| *byte == b'&').map(|pair| {
@@ -97,7 +103,9 @@ mod tests {
     #[test]
     fn every_byte_survives_an_address() {
         let all: Vec<u8> = (0..=255).collect();
-        let address = PageAddress::new("files").with("path", &all).with("q", "a+b c");
+        let address = PageAddress::new("files")
+            .with("path", &all)
+            .with("q", "a+b c");
         let text = address.at(None).to_string();
         let fields = FormFields::parse(text.strip_prefix("files?").unwrap().as_bytes());
         assert_eq!(fields.bytes("path"), all);

@@ -38,5 +38,7 @@ fn frame(current: &str, content: &Markup) -> PageView {
 /// Renders the volumes as the options of a `select`.
 fn volume_options(request: &PageRequest) -> PageResult<Markup> {
     let own = request.volume()?;
-    Ok(html! { @for volume in request.volumes()? { option selected[volume == own] { (volume.as_str()) } } })
+    Ok(
+        html! { @for volume in request.volumes()? { option selected[volume == own] { (volume.as_str()) } } },
+    )
 }

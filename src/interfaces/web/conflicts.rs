@@ -31,19 +31,36 @@ fn versions_of(conflict: &ConflictReport) -> Vec<&VersionReport> {
 
 /// Whether the versions are git branches or tags, which only git can settle.
 fn is_of_refs(conflict: &ConflictReport) -> bool {
-    conflict.copies.iter().any(|it| matches!(&*it.kind, "branch" | "tag"))
+    conflict
+        .copies
+        .iter()
+        .any(|it| matches!(&*it.kind, "branch" | "tag"))
 }
 
 async fn list(place: &VolumePlace<'_>, skip: u64) -> PageResult<ConflictPage> {
     let (volume, below) = (Some(place.volume.clone()), place.path.clone());
-    place.request.run(ConflictsCommand { volume, below, skip }).await
+    place
+        .request
+        .run(ConflictsCommand {
+            volume,
+            below,
+            skip,
+        })
+        .await
 }
 
 /// Returns the tag of each version, or `None` unless the session can read them all.
 async fn read_tags(place: &VolumePlace<'_>, conflict: &ConflictReport) -> Option<Vec<String>> {
     let mut tags = Vec::new();
     for version in versions_of(conflict) {
-        tags.push(place.with_path(version.path.clone()).stat(None).await.ok()?.etag);
+        tags.push(
+            place
+                .with_path(version.path.clone())
+                .stat(None)
+                .await
+                .ok()?
+                .etag,
+        );
     }
     Some(tags)
 }
@@ -53,12 +70,21 @@ fn fingerprint(tags: &[String]) -> String {
 }
 
 pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
-    let skip = request.parsed(("skip", "skip"), u32::from_str)?.unwrap_or(0) as usize;
+    let skip = request
+        .parsed(("skip", "skip"), u32::from_str)?
+        .unwrap_or(0) as usize;
     let volumes = request.volumes()?;
     let (mut cards, mut warnings, mut visible) = (Vec::new(), Vec::new(), 0);
     let end = skip + PAGE_CONFLICTS;
     for volume in volumes.iter().cloned() {
-        let (top, mut listed) = (VolumePlace { request, volume, path: request.grant.path.clone() }, 0);
+        let (top, mut listed) = (
+            VolumePlace {
+                request,
+                volume,
+                path: request.grant.path.clone(),
+            },
+            0,
+        );
         while visible <= end {
             let page = list(&top, listed).await?;
             listed += page.conflicts.len() as u64;
@@ -102,7 +128,10 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 /// Renders the content of each version. Texts are compared with the first version.
-async fn render_contents(place: &VolumePlace<'_>, versions: &[&VersionReport]) -> PageResult<Vec<Markup>> {
+async fn render_contents(
+    place: &VolumePlace<'_>,
+    versions: &[&VersionReport],
+) -> PageResult<Vec<Markup>> {
     let mut previews = Vec::new();
     for version in versions {
         previews.push(FilePreview::load(&place.with_path(version.path.clone()), None).await);
@@ -172,22 +201,37 @@ async fn card(
 pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
     let request = place.request;
     let changed = || {
-        PageError::new(StatusCode::CONFLICT, "the versions have changed since the page showed them")
-            .hint("nothing was done. Look at the conflict again")
+        PageError::new(
+            StatusCode::CONFLICT,
+            "the versions have changed since the page showed them",
+        )
+        .hint("nothing was done. Look at the conflict again")
     };
     let conflicts = list(place, 0).await?.conflicts;
-    let conflict = conflicts.iter().find(|it| it.path == place.path).ok_or_else(changed)?;
+    let conflict = conflicts
+        .iter()
+        .find(|it| it.path == place.path)
+        .ok_or_else(changed)?;
     let tags = read_tags(place, conflict).await;
-    let tags = tags.filter(|it| fingerprint(it).as_bytes() == request.fields.bytes("seen")).ok_or_else(changed)?;
+    let tags = tags
+        .filter(|it| fingerprint(it).as_bytes() == request.fields.bytes("seen"))
+        .ok_or_else(changed)?;
     let versions = versions_of(conflict);
-    let chosen = versions.iter().position(|it| it.path.as_bytes() == request.fields.bytes("take"));
+    let chosen = versions
+        .iter()
+        .position(|it| it.path.as_bytes() == request.fields.bytes("take"));
     let chosen = chosen.ok_or_else(changed)?;
     if request.is_owner() {
         let take = match &versions[chosen].path {
             path if *path == place.path => RequestedResolution::Main,
             copy => RequestedResolution::Copy(copy.clone()),
         };
-        request.run(ResolveCommand { of: place.to_command(), take }).await?;
+        request
+            .run(ResolveCommand {
+                of: place.to_command(),
+                take,
+            })
+            .await?;
     } else {
         resolve_by_path(place, &versions, tags, chosen).await?;
     }
@@ -210,11 +254,18 @@ async fn resolve_by_path(
     copies.sort_by_key(|(index, _)| *index == chosen);
     for (index, (version, tag)) in copies {
         let edit = match index == chosen {
-            true => PathEdit::Transfer { to: place.path.clone(), is_copy: false, overwrites: true },
-            false => PathEdit::Delete { is_recursive: false },
+            true => PathEdit::Transfer {
+                to: place.path.clone(),
+                is_copy: false,
+                overwrites: true,
+            },
+            false => PathEdit::Delete {
+                is_recursive: false,
+            },
         };
         let copy = place.with_path(version.path.clone());
-        copy.change(edit, Some(tag), &mut ReceivedBody::default()).await?;
+        copy.change(edit, Some(tag), &mut ReceivedBody::default())
+            .await?;
     }
     Ok(())
 }

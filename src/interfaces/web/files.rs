@@ -29,17 +29,28 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let page = match &wanted {
         Some(wanted) => search::find_names(place, at, wanted, after).await?,
         None => {
-            let query = ListingQuery { after, limit: PAGE_ENTRIES, ..ListingQuery::default() };
+            let query = ListingQuery {
+                after,
+                limit: PAGE_ENTRIES,
+                ..ListingQuery::default()
+            };
             match place.read(at, query).await? {
                 PathContents::Directory(page) => FolderRows::of_listing(page),
-                PathContents::File { description, content, .. } => {
+                PathContents::File {
+                    description,
+                    content,
+                    ..
+                } => {
                     return file_page::show(place, at, &description, content).await;
                 }
             }
         }
     };
     let is_editable = place.request.may_write() && at.is_none();
-    let start = place.link("files").at(at).with("q", wanted.as_deref().unwrap_or_default());
+    let start = place
+        .link("files")
+        .at(at)
+        .with("q", wanted.as_deref().unwrap_or_default());
     let body = html! {
         (volume_choice(&place.request.volumes()?, &place.volume, "files"))
         (past_notice(place, at))
@@ -86,7 +97,10 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
 pub(super) fn navigate(place: &VolumePlace<'_>) -> ActionOutcome {
     let fields = &place.request.fields;
     let next = place.link("files").with("at", fields.bytes("at"));
-    ActionOutcome { next: next.with("q", fields.bytes("q")), notice: None }
+    ActionOutcome {
+        next: next.with("q", fields.bytes("q")),
+        notice: None,
+    }
 }
 
 /// The rows of one page, and the name after which the next page begins.
@@ -101,9 +115,17 @@ impl FolderRows {
         let next = last.map(|it| it.name.as_bytes().to_vec());
         // Across pages, only the order of the service is free of gaps.
         if next.is_none() {
-            page.entries.sort_by_cached_key(|it| (it.description.kind != "directory", it.name.to_string().to_lowercase()));
+            page.entries.sort_by_cached_key(|it| {
+                (
+                    it.description.kind != "directory",
+                    it.name.to_string().to_lowercase(),
+                )
+            });
         }
-        Self { entries: page.entries, next }
+        Self {
+            entries: page.entries,
+            next,
+        }
     }
 }
 
@@ -126,7 +148,9 @@ fn past_notice(place: &VolumePlace<'_>, at: Option<&str>) -> Markup {
 
 fn entry_table(folder: &VolumePlace<'_>, at: Option<&str>, entries: &[PageEntry]) -> Markup {
     let is_editable = folder.request.may_write() && at.is_none();
-    let rows = entries.iter().filter_map(|it| Some((folder.below(it.name.as_bytes()).ok()?, it)));
+    let rows = entries
+        .iter()
+        .filter_map(|it| Some((folder.below(it.name.as_bytes()).ok()?, it)));
     html! {
         table.entries {
             thead { tr { th { "Name" } th.size { "Size" } th.when { "Modified" } th.tools { span.unseen { "Actions" } } } }

@@ -37,7 +37,9 @@ async fn describe_versions(
     let grant = (!request.is_owner()).then(|| request.grant.clone());
     let described = request.gateway.events.blocking(move |events| {
         let volume = events.volumes.require(Some(volume))?;
-        let describe = |(id, below): &(String, _)| events.describe_version(&volume, (id, below), grant.as_ref());
+        let describe = |(id, below): &(String, _)| {
+            events.describe_version(&volume, (id, below), grant.as_ref())
+        };
         Ok(versions.iter().map(describe).collect())
     });
     Ok(described.await?)
@@ -76,7 +78,10 @@ fn change_badge(path: &ChangedPath) -> Markup {
 
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let request = place.request;
-    let skip = request.parsed(("skip", "skip"), u16::from_str)?.unwrap_or(0).min(VERSIONS_MAX);
+    let skip = request
+        .parsed(("skip", "skip"), u16::from_str)?
+        .unwrap_or(0)
+        .min(VERSIONS_MAX);
     let end = skip + PAGE_VERSIONS;
     let log = request.run(LogCommand {
         volume: Some(place.volume.clone()),
@@ -92,8 +97,14 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     log.truncate(end.into());
     log.drain(..log.len().min(skip.into()));
     let path_then = |entry: &LogEntry| entry.path.clone().unwrap_or_else(|| place.path.clone());
-    let versions = log.iter().map(|it| (it.id.clone(), path_then(it))).collect();
-    let mut entries: Vec<_> = log.iter().zip(describe_versions(place, versions).await?).collect();
+    let versions = log
+        .iter()
+        .map(|it| (it.id.clone(), path_then(it)))
+        .collect();
+    let mut entries: Vec<_> = log
+        .iter()
+        .zip(describe_versions(place, versions).await?)
+        .collect();
     entries.retain(|(_, changes)| changes.is_some() || request.is_owner());
     let body = html! {
         (heading(place, "history")?)
@@ -122,11 +133,18 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     Ok(PageView::new(MainTab::History, "History", body))
 }
 
-fn timeline_entry(place: &VolumePlace<'_>, entry: &LogEntry, changes: Option<&VersionChanges>) -> Markup {
+fn timeline_entry(
+    place: &VolumePlace<'_>,
+    entry: &LogEntry,
+    changes: Option<&VersionChanges>,
+) -> Markup {
     let paths = changes.map_or(&[][..], |it| &it.paths);
     // The files of a new or deleted directory say more than the directory.
     let has_files = paths.iter().any(|it| it.kind != "directory");
-    let paths: Vec<_> = paths.iter().filter(|it| !has_files || it.kind != "directory").collect();
+    let paths: Vec<_> = paths
+        .iter()
+        .filter(|it| !has_files || it.kind != "directory")
+        .collect();
     let is_gone = entry.expired || entry.purged;
     let is_deletion = entry.what.iter().any(|it| it == "deleted");
     html! {

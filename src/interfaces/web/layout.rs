@@ -87,7 +87,8 @@ impl ActionOutcome {
     }
 
     pub(super) fn with_notice(next: PageAddress, color: &str, message: &Markup) -> Self {
-        let notice = html! { div #outcome.notice.(color) role="status" tabindex="-1" { (message) } };
+        let notice =
+            html! { div #outcome.notice.(color) role="status" tabindex="-1" { (message) } };
         Self {
             next,
             notice: Some(notice),
@@ -139,7 +140,11 @@ fn brand() -> Markup {
 }
 
 /// Renders a page for a browser without a session.
-pub(super) fn bare_page(status: StatusCode, title: &str, content: &Markup) -> Response<ResponseBody> {
+pub(super) fn bare_page(
+    status: StatusCode,
+    title: &str,
+    content: &Markup,
+) -> Response<ResponseBody> {
     let body = html! { body.bare { main.card.stacked { (brand()) (content) } } };
     document(status, title, &body)
 }

@@ -17,7 +17,9 @@ use super::widgets::{PageIcon, badge, icon, name, sentence, time};
 use crate::base::readable::{format_bytes, format_count, format_seconds};
 use crate::services::blocking::Blocking;
 use crate::services::handover::reports::HealthColor;
-use crate::services::health::commands::{HealthCommand, StatusCommand, SummaryCommand, TrafficCommand};
+use crate::services::health::commands::{
+    HealthCommand, StatusCommand, SummaryCommand, TrafficCommand,
+};
 use crate::services::health::reports::{HealthReport, NodeStatus, StatusSummary, TrafficReport};
 use crate::services::replication::reports::{Backlog, PeerStatus};
 
@@ -28,7 +30,9 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         request.run(StatusCommand),
         request.run(TrafficCommand::Progress),
     )?;
-    status.peers.retain(|it| !matches!(&*it.state, "left" | "forgotten"));
+    status
+        .peers
+        .retain(|it| !matches!(&*it.state, "left" | "forgotten"));
     status.peers.sort_by(|a, b| a.name.cmp(&b.name));
     // The check names files, including those that a token may not see.
     let departure = match request.is_owner() {
@@ -109,7 +113,10 @@ fn peer_state(peer: &PeerStatus) -> (&'static str, &'static str) {
 }
 
 fn describe_path(peer: &PeerStatus, status: &NodeStatus) -> Markup {
-    let forwarder = peer.via.first().and_then(|id| status.peers.iter().find(|it| it.node == *id));
+    let forwarder = peer
+        .via
+        .first()
+        .and_then(|id| status.peers.iter().find(|it| it.node == *id));
     html! {
         @match (peer.path.as_deref(), forwarder, peer.last_seen) {
             (Some(_), Some(forwarder), _) => { "Through " (name(&forwarder.name)) },
@@ -136,7 +143,10 @@ fn describe_backlog(backlog: &Backlog) -> String {
 }
 
 fn describe_lack(peer: &PeerStatus, traffic: &TrafficReport) -> String {
-    match (traffic.sending.iter().find(|it| it.name == peer.name), peer.lag) {
+    match (
+        traffic.sending.iter().find(|it| it.name == peer.name),
+        peer.lag,
+    ) {
         (Some(member), _) if member.silent => "Unknown: it does not answer".to_owned(),
         (Some(member), _) => describe_backlog(&member.backlog),
         (None, Some(commits @ 1..)) => format_count(commits, "change", "changes"),
@@ -177,7 +187,10 @@ fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
 /// Renders one transfer. The node knows only what is left, so the script fills the bar from the
 /// most that it has seen.
 fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
-    let seconds = backlog.bytes_left.checked_div(backlog.rate).filter(|it| *it > 0);
+    let seconds = backlog
+        .bytes_left
+        .checked_div(backlog.rate)
+        .filter(|it| *it > 0);
     html! {
         li {
             label {

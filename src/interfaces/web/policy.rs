@@ -1,8 +1,8 @@
 //! What the page demands of browsers: its cookie, the origin of changes, and the headers that keep
 //! foreign content from running. Pure.
 
-use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::Response;
+use hyper::header::{self, HeaderMap, HeaderValue};
 
 use super::error::{PageError, PageResult};
 use super::sessions::SESSION_LIFETIME;
@@ -19,7 +19,10 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// session's key. Servers on other ports of the host do not know the key, and never get the cookie.
 pub(super) fn set_cookie(secret: Option<&str>, is_secure: bool) -> String {
     let seconds = secret.map_or(0, |_| SESSION_LIFETIME.as_secs());
-    let (secret, secure) = (secret.unwrap_or_default(), if is_secure { "; Secure" } else { "" });
+    let (secret, secure) = (
+        secret.unwrap_or_default(),
+        if is_secure { "; Secure" } else { "" },
+    );
     format!("{COOKIE_NAME}={secret}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
 }
 
@@ -27,7 +30,11 @@ pub(super) fn set_cookie(secret: Option<&str>, is_secure: bool) -> String {
 pub(super) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lists = headers.get_all(header::COOKIE).iter();
     let pairs = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b';'));
-    pairs.filter_map(|it| it.trim_ascii().strip_prefix(COOKIE_NAME.as_bytes())?.strip_prefix(b"="))
+    pairs.filter_map(|it| {
+        it.trim_ascii()
+            .strip_prefix(COOKIE_NAME.as_bytes())?
+            .strip_prefix(b"=")
+    })
 }
 
 /// Refuses a change unless the browser says that it comes from this page.
@@ -71,7 +78,9 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
-        let pairs = pairs.iter().map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()));
+        let pairs = pairs
+            .iter()
+            .map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()));
         pairs.collect()
     }
 
@@ -82,16 +91,25 @@ mod tests {
             check_origin(&headers(&all), None).is_ok()
         };
         assert!(passes(&[("origin", "http://127.0.0.1:3838")]));
-        assert!(passes(&[("origin", "https://proxy.test"), ("sec-fetch-site", "same-origin")]));
+        assert!(passes(&[
+            ("origin", "https://proxy.test"),
+            ("sec-fetch-site", "same-origin")
+        ]));
         assert!(!passes(&[]));
         assert!(!passes(&[("origin", "null")]));
         assert!(!passes(&[("origin", "http://127.0.0.1:383")]));
-        assert!(!passes(&[("origin", "http://127.0.0.1:3838"), ("sec-fetch-site", "same-site")]));
+        assert!(!passes(&[
+            ("origin", "http://127.0.0.1:3838"),
+            ("sec-fetch-site", "same-site")
+        ]));
     }
 
     #[test]
     fn foreign_cookies_do_not_hide_the_session() {
-        let sent = headers(&[("cookie", "cellfs-session=a; x=1; cellfs-sessions=c;cellfs-session=b")]);
+        let sent = headers(&[(
+            "cookie",
+            "cellfs-session=a; x=1; cellfs-sessions=c;cellfs-session=b",
+        )]);
         assert_eq!(Vec::from_iter(cookies(&sent)), [b"a", b"b"]);
     }
 }

@@ -41,7 +41,9 @@ pub(super) async fn read_form(body: Incoming) -> PageResult<FormFields> {
     let whole = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, FORM_BYTES_MAX).collect());
     match whole.await {
         Ok(Ok(whole)) => Ok(FormFields::parse(&whole.to_bytes())),
-        _ => Err(PageError::invalid("the form is too long, or did not arrive")),
+        _ => Err(PageError::invalid(
+            "the form is too long, or did not arrive",
+        )),
     }
 }
 
@@ -117,7 +119,11 @@ impl PageRequest {
     /// is the topmost place that the session may see.
     pub(super) fn place(&self) -> PageResult<VolumePlace<'_>> {
         let path = VolumePath::new(self.fields.bytes("path")).map_err(PageError::invalid)?;
-        let path = if path.is_root() { self.grant.path.clone() } else { path };
+        let path = if path.is_root() {
+            self.grant.path.clone()
+        } else {
+            path
+        };
         let (volume, client) = (self.volume()?, (&self.credentials(), AccessRights::Read));
         self.gateway.files.check_scope(client, &volume, [&path])?;
         Ok(VolumePlace {
@@ -192,7 +198,9 @@ impl VolumePlace<'_> {
     /// Like [`Self::stat`], and returns `None` if the session sees nothing here.
     pub(super) async fn find(&self, at: Option<&str>) -> FilesResult<Option<EntryDescription>> {
         match self.stat(at).await {
-            Err(FilesError::Path(PathRefusal::NotFound(_)) | FilesError::BeforeFirstState) => Ok(None),
+            Err(FilesError::Path(PathRefusal::NotFound(_)) | FilesError::BeforeFirstState) => {
+                Ok(None)
+            }
             found => found.map(Some),
         }
     }
@@ -202,10 +210,18 @@ impl VolumePlace<'_> {
         self.request.is_owner() || self.stat(at).await.is_ok()
     }
 
-    pub(super) async fn read(&self, at: Option<&str>, page: ListingQuery) -> FilesResult<PathContents> {
+    pub(super) async fn read(
+        &self,
+        at: Option<&str>,
+        page: ListingQuery,
+    ) -> FilesResult<PathContents> {
         let (path, at) = (self.path.clone(), at.map(str::to_owned));
         let target = ReadTarget::Path { path, at, page };
-        self.request.gateway.files.read(&mut self.call(), target).await
+        self.request
+            .gateway
+            .files
+            .read(&mut self.call(), target)
+            .await
     }
 
     /// Changes the entry if it still has the tag `seen`, or without a tag if there is no entry.
@@ -222,7 +238,11 @@ impl VolumePlace<'_> {
             ..RequestConditions::default()
         };
         let path = self.path.clone();
-        let operation = WriteOperation::Paths(vec![PathChange { path, edit, conditions }]);
+        let operation = WriteOperation::Paths(vec![PathChange {
+            path,
+            edit,
+            conditions,
+        }]);
         let files = &self.request.gateway.files;
         match files.write(&mut self.call(), operation, content).await {
             Ok(_) => Ok(()),

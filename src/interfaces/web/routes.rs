@@ -33,7 +33,9 @@ pub(super) async fn answer(
             false => "files",
         })),
         (false, "session") => Ok(http::text(StatusCode::OK, "signed in\n")),
-        (false, "content") => streams::download(&request, Request::from_parts(head, body), peer).await,
+        (false, "content") => {
+            streams::download(&request, Request::from_parts(head, body), peer).await
+        }
         (false, "events") => streams::events(&request, Request::from_parts(head, body), peer).await,
         (false, "tag") => upload::show_tag(&request).await,
         (false, _) => show_page(&request, page).await.map(|view| {

@@ -26,7 +26,10 @@ pub(super) fn show(
 ) -> PageResult<Response<ResponseBody>> {
     let action = format!("../{}/sign-in", new_key()?);
     let link = fields.text("link");
-    if let Some(link) = link.as_ref().filter(|it| gateway.sessions.has_link(it.as_bytes())) {
+    if let Some(link) = link
+        .as_ref()
+        .filter(|it| gateway.sessions.has_link(it.as_bytes()))
+    {
         let form = html! {
             h1 { "Welcome" }
             p { "This link works once. It lets this browser use all files and manage the cell." }
@@ -99,6 +102,10 @@ pub(super) fn sign_out(
 ) -> Response<ResponseBody> {
     request.gateway.sessions.end(&request.session);
     let mut response = layout::after_action(headers, format!("../{NO_KEY}/"));
-    set_header(&mut response, header::SET_COOKIE, policy::set_cookie(None, peer.secure));
+    set_header(
+        &mut response,
+        header::SET_COOKIE,
+        policy::set_cookie(None, peer.secure),
+    );
     response
 }

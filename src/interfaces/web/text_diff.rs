@@ -50,9 +50,9 @@ impl TextComparison {
         let diff = diff_with_slider_heuristics(Algorithm::Histogram, &input);
         let old_line = |index: usize| shorten(input.interner[input.before[index]]);
         let new_line = |index: usize| shorten(input.interner[input.after[index]]);
-        let hunks = diff.hunks().map(|it| {
-            [it.before, it.after].map(|range| range.start as usize..range.end as usize)
-        });
+        let hunks = diff
+            .hunks()
+            .map(|it| [it.before, it.after].map(|range| range.start as usize..range.end as usize));
         // An empty hunk at the end brings the equal lines after the last difference.
         let end = [input.before.len(), input.after.len()].map(|len| len..len);
         let (mut rows, mut old_at, mut new_at) = (Vec::new(), 0, 0);
@@ -72,10 +72,16 @@ impl TextComparison {
             rows.extend(removed.map(|n| DiffRow::Only(DiffSide::Old, n + 1, old_line(n))));
             rows.extend(added.map(|n| DiffRow::Only(DiffSide::New, n + 1, new_line(n))));
             if is_long || rows.len() > ROWS_MAX && !is_end {
-                return Self { rows, is_truncated: true };
+                return Self {
+                    rows,
+                    is_truncated: true,
+                };
             }
         }
-        Self { rows, is_truncated: false }
+        Self {
+            rows,
+            is_truncated: false,
+        }
     }
 
     /// Renders both texts in one column, or only one side with its own lines marked.

@@ -13,7 +13,10 @@ use crate::base::path::VolumePath;
 /// Returns whether a character is invisible, or can make `exe.txt` look like `txt.exe`.
 fn is_deceptive(character: char) -> bool {
     character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
+        || matches!(
+            character,
+            '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}'
+        )
         || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -111,7 +114,11 @@ pub(super) fn tabs<'a>(
 }
 
 /// Renders links to a page in each volume, unless there is only one.
-pub(super) fn volume_choice(all: &[VolumeName], current: &VolumeName, page: &'static str) -> Markup {
+pub(super) fn volume_choice(
+    all: &[VolumeName],
+    current: &VolumeName,
+    page: &'static str,
+) -> Markup {
     html! {
         @if all.iter().any(|it| it != current) {
             nav.volumes aria-label="Volumes" {
@@ -202,7 +209,10 @@ mod tests {
     #[test]
     fn messages_become_sentences() {
         let render = |message| sentence(message).into_string();
-        assert_eq!(render("run `a <b>` now"), "Run <code>a &lt;b&gt;</code> now");
+        assert_eq!(
+            render("run `a <b>` now"),
+            "Run <code>a &lt;b&gt;</code> now"
+        );
         assert_eq!(render("é ` alone"), "é ` alone");
         assert_eq!(render("cellfs status"), "cellfs status");
     }

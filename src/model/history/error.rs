@@ -17,6 +17,12 @@ pub enum HistoryError {
     /// The path does not exist now.
     #[error("there is no {0} now")]
     NotNow(VolumePath),
+    /// The path exists, so a restore needs a revision.
+    #[error("{} exists, so there is no deleted version to bring back", if .0.is_root() { "the folder".to_owned() } else { .0.to_string() })]
+    NotDeleted(VolumePath),
+    /// The kept history has no deletion at the path.
+    #[error("the history has no deleted file or directory at {0}")]
+    NoDeletion(VolumePath),
     /// The path did not exist at the requested time.
     #[error("there was no {path} at {when}")]
     NotThen {

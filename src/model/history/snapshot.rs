@@ -183,7 +183,7 @@ impl VolumeSnapshot {
         self.key
     }
 
-    pub(super) fn commits(&self) -> &[Oid] {
+    pub(crate) fn commits(&self) -> &[Oid] {
         &self.commits
     }
 

@@ -104,7 +104,11 @@ struct EventRenderer<'a> {
 }
 
 impl<'a> EventRenderer<'a> {
-    fn new(service: &'a EventService, query: &'a EventQuery, grant: Option<&'a AccessGrant>) -> Self {
+    fn new(
+        service: &'a EventService,
+        query: &'a EventQuery,
+        grant: Option<&'a AccessGrant>,
+    ) -> Self {
         Self {
             service,
             query,

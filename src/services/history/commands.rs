@@ -1,4 +1,5 @@
-//! Declares and serves `cellfs log`, `conflicts`, `resolve`, `merges`, `diff` and `restore`.
+//! Declares and serves `cellfs log`, `conflicts`, `resolve`, `merges`, `diff`, `deleted` and
+//! `restore`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::HistoryService;
 use super::reports::{
-    ChangeReport, ConflictCheckout, ConflictPage, DiffExport, LogEntry, MergesResponse,
+    ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffExport, LogEntry, MergesResponse,
 };
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
@@ -94,6 +95,29 @@ pub struct RestoreCommand {
 }
 command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT);
 
+/// Brings back the last version of a deleted file or directory: a restore without a revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreDeletedCommand(pub PathRequest);
+command!(RestoreDeletedCommand, "restore-deleted" => ChangeReport, NO_TIMEOUT);
+
+/// Lists deleted files, newest first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedFilesCommand {
+    /// The volume. Defaults to the node's volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeName>,
+    /// Restricts the list to files that were at or below the path.
+    #[serde(default)]
+    pub below: VolumePath,
+    /// Restricts the list to deletions since a time, such as `2d` or `2026-11-21`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<String>,
+    /// The maximum number of files.
+    #[serde(default = "LogCommand::default_limit")]
+    pub limit: u32,
+}
+command!(DeletedFilesCommand, "deleted" => DeletedFiles, NO_TIMEOUT);
+
 /// The parameters of `cellfs merges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergesCommand {
@@ -132,6 +156,11 @@ impl HistoryService {
         table.add_blocking(self, |this, CheckoutCommand(path)| this.checkout(&path));
         table.add_blocking(self, |this, command| this.merges(&command));
         table.add_blocking(self, |this, command| this.diff(&command));
+        table.add_blocking(self, Self::list_deleted);
+        table.add_blocking(self, |this, RestoreDeletedCommand(of)| {
+            this.members.refuse_if_read_only()?;
+            this.restore_deleted(of)
+        });
         table.add_blocking(self, |this, command| {
             this.members.refuse_if_read_only()?;
             this.resolve(command)

@@ -1,4 +1,4 @@
-//! The reports on commits, conflicts and merges.
+//! The reports on commits, deleted files, conflicts and merges.
 
 use std::path::PathBuf;
 
@@ -37,6 +37,50 @@ pub struct LogEntry {
     /// The version's content was purged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub purged: bool,
+}
+
+/// The answer of `cellfs deleted`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedFiles {
+    /// The volume's name.
+    pub volume: String,
+    /// The files, newest first.
+    pub files: Vec<DeletedFile>,
+    /// Whether there are further files, beyond the limit or the size of an answer.
+    pub more: bool,
+    /// The topmost deleted directory that held the first file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<DeletedDirectory>,
+}
+
+/// A deleted file, as it was last.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedFile {
+    /// The path at the time of the deletion.
+    pub path: VolumePath,
+    /// The size in bytes. Null if the content is gone and its size with it.
+    pub size: Option<u64>,
+    /// The time of the deletion in Unix seconds. Before a cut of the history, the latest possible time.
+    pub time: i64,
+    /// The id of the deleting node. Empty before a cut of the history.
+    pub node: String,
+    /// The name of the deleting node. Empty before a cut of the history.
+    pub name: String,
+    /// The revision to restore from.
+    pub revision: String,
+    /// The content is older than the retention policy, and is gone.
+    pub expired: bool,
+    /// The content was purged.
+    pub purged: bool,
+}
+
+/// A deleted directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedDirectory {
+    /// The path at the time of the deletion.
+    pub path: VolumePath,
+    /// The revision from before the directory was emptied.
+    pub revision: String,
 }
 
 /// A page of the conflict list.

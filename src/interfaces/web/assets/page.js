@@ -1,0 +1,381 @@
+// The script of the web page: live updates, forms without lost input, uploads and local times.
+// The node renders all markup. Names reach the page only in that markup, or as text nodes.
+
+const FROM_SCRIPT = { "Cellfs-Script": "1" };
+/** The shortest pause between updates, in milliseconds. */
+const PAUSE_MIN = 300;
+/** The storage entry with the directory of this browser's session. */
+const SESSION_ENTRY = "cellfs-session";
+
+/**
+ * @param {string} selector
+ * @param {ParentNode} root
+ */
+function all(selector, root = document) {
+  return /** @type {HTMLElement[]} */ ([...root.querySelectorAll(selector)]);
+}
+
+/**
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {string} className
+ * @param {(Node | string)[]} children
+ */
+function create(tag, className, ...children) {
+  const element = document.createElement(tag);
+  element.className = className;
+  element.append(...children);
+  return element;
+}
+
+/** @param {string} html */
+function parse(html) {
+  return new DOMParser().parseFromString(html, "text/html");
+}
+
+/**
+ * Returns the message of an error page.
+ * @param {string} html
+ */
+function problemOf(html) {
+  const text = "The node does not answer. Check whether the change was made before you try again.";
+  const fallback = create("p", "notice red problem", text);
+  fallback.role = "alert";
+  return parse(html).querySelector(".problem") ?? fallback;
+}
+
+// Times and progress bars
+
+/** @type {Map<string | undefined, {total: number, left: number}>} */
+let transfers = new Map();
+
+/** @param {Date} date */
+function describeTime(date) {
+  const day = (/** @type {Date} */ it) => new Date(it).setHours(0, 0, 0, 0);
+  const daysAgo = Math.round((day(new Date()) - day(date)) / 86_400_000);
+  const name = ["Today", "Yesterday"][daysAgo] ?? date.toLocaleDateString([], { dateStyle: "medium" });
+  return `${name}, ${date.toLocaleTimeString([], { timeStyle: "short" })}`;
+}
+
+/** @param {ParentNode} root */
+function localizeTimes(root) {
+  for (const time of root.querySelectorAll("time")) {
+    const date = new Date(time.dateTime);
+    if (Number.isNaN(date.getTime())) continue;
+    time.textContent = describeTime(date);
+    time.title = date.toLocaleString();
+  }
+}
+
+function fillProgressBars() {
+  const earlier = transfers;
+  transfers = new Map();
+  for (const bar of all("progress[data-transfer]")) {
+    const left = Number(bar.dataset.left);
+    const before = earlier.get(bar.dataset.transfer) ?? { total: 0, left: 0 };
+    const total = before.total + Math.max(0, left - before.left);
+    transfers.set(bar.dataset.transfer, { total, left });
+    if (left > 0) bar.setAttribute("value", String(1 - left / total));
+  }
+}
+
+// Live updates
+
+/** The markup of each live element as the node has sent it. */
+const received = new Map(all("[data-live]").map((it) => [it.id, it.innerHTML]));
+const pollSeconds = Number(document.querySelector("main")?.dataset.poll);
+let isStale = false;
+let isUpdating = false;
+let isPressed = false;
+/** @type {EventSource | undefined} */
+let events;
+
+/**
+ * Replaces an element's content, and keeps the keyboard on the same link or button.
+ * @param {HTMLElement} old
+ * @param {HTMLElement} fresh
+ */
+function replaceContent(old, fresh) {
+  const target = (/** @type {Element} */ it) =>
+    it.getAttribute("href") ?? it.closest("form")?.getAttribute("action");
+  const focused = document.activeElement;
+  const wanted = focused && old.contains(focused) ? target(focused) : undefined;
+  localizeTimes(fresh);
+  old.replaceChildren(...fresh.childNodes);
+  if (wanted) all("a, button", old).find((it) => target(it) === wanted)?.focus({ preventScroll: true });
+}
+
+/** @param {Document} page */
+function show(page) {
+  const fresh = all("[data-live]", page);
+  const [view, freshView] = [document.getElementById("view"), page.getElementById("view")];
+  const hasSameParts = fresh.map((it) => it.id).join() === [...received.keys()].join();
+  const changed = fresh.filter((it) => received.get(it.id) !== it.innerHTML);
+  received.clear();
+  for (const part of fresh) received.set(part.id, part.innerHTML);
+  if (hasSameParts) {
+    for (const part of changed) {
+      const old = document.getElementById(part.id);
+      if (old) replaceContent(old, part);
+    }
+  } else if (view && freshView) {
+    replaceContent(view, freshView);
+  }
+  fillProgressBars();
+}
+
+/** @param {boolean} isOffline */
+function showOffline(isOffline) {
+  document.body.classList.toggle("offline", isOffline);
+  document.getElementById("offline")?.toggleAttribute("hidden", !isOffline);
+}
+
+/** Fetches the page again. Calls during an update cause one further update. */
+async function update() {
+  isStale = true;
+  if (isUpdating || received.size === 0) return;
+  isUpdating = true;
+  while (isStale && !document.hidden) {
+    isStale = false;
+    const started = performance.now();
+    let pause = 2000;
+    try {
+      const signal = AbortSignal.timeout(60_000);
+      const response = await fetch(location.href, { headers: FROM_SCRIPT, signal });
+      if (response.headers.has("Cellfs-Signed-Out")) return location.reload();
+      const page = parse(await response.text());
+      if (!page.getElementById("view")) throw new Error("a proxy has answered");
+      // A button must not change between the press and the release.
+      if (isPressed) isStale = true;
+      else show(page);
+      showOffline(false);
+      // A costly page leaves the node most of its time.
+      pause = Math.max(PAUSE_MIN, 3 * (performance.now() - started));
+      listen();
+    } catch {
+      showOffline(true);
+      isStale = true;
+    }
+    await new Promise((resolve) => setTimeout(resolve, pause));
+  }
+  isUpdating = false;
+}
+
+/** Follows the event stream while the page is visible. Browsers allow few connections to a host. */
+function listen() {
+  if (document.hidden || received.size === 0) return events?.close();
+  if (events && events.readyState !== EventSource.CLOSED) return;
+  events = new EventSource("events");
+  // The update after `open` covers the time without a stream.
+  for (const type of ["open", "message", "error"]) events.addEventListener(type, update);
+}
+
+// Forms
+
+/**
+ * Sends a form, and shows a refusal in the form, so that its input stays.
+ * @param {HTMLFormElement} form
+ */
+async function submit(form) {
+  if (form.ariaBusy) return;
+  const body = new URLSearchParams();
+  for (const [name, value] of new FormData(form)) body.append(name, String(value));
+  const at = body.get("at");
+  if (at) body.set("at", `${new Date(at).toISOString().slice(0, 16)}Z`);
+  form.ariaBusy = "true";
+  form.querySelector(".problem")?.remove();
+  const response = await fetch(form.action, { method: "POST", headers: FROM_SCRIPT, body }).catch(() => undefined);
+  const next = response?.headers.get("Cellfs-Next");
+  if (next) return location.assign(new URL(next, form.action));
+  if (response?.headers.has("Cellfs-Signed-Out")) return location.reload();
+  form.append(problemOf((await response?.text()) ?? ""));
+  form.ariaBusy = null;
+}
+
+/** @param {Element} button */
+async function copy(button) {
+  const code = button.previousElementSibling;
+  if (!code) return;
+  getSelection()?.selectAllChildren(code);
+  try {
+    await navigator.clipboard.writeText(code.textContent ?? "");
+    button.textContent = "Copied";
+  } catch {
+    button.textContent = "Press Ctrl+C";
+  }
+}
+
+// Uploads
+
+/** The end of the queue of uploads, which run one after the other. */
+let uploads = Promise.resolve();
+let uploadsLeft = 0;
+
+/**
+ * Asks whether to replace a file.
+ * @param {HTMLElement} row
+ * @returns {Promise<boolean>}
+ */
+function askToReplace(row) {
+  const [replace, skip] = [create("button", "small danger", "Replace"), create("button", "small", "Skip")];
+  const question = create("div", "actions", "This name exists already.", replace, skip);
+  row.append(question);
+  skip.focus();
+  return new Promise((resolve) => {
+    for (const button of [replace, skip]) {
+      button.addEventListener("click", () => {
+        question.remove();
+        resolve(button === replace);
+      });
+    }
+  });
+}
+
+/**
+ * Sends a file, and returns the node's refusal, if any. `fetch` reports no progress.
+ * @param {string} url
+ * @param {File} file
+ * @param {HTMLProgressElement} bar
+ * @returns {Promise<Element | undefined>}
+ */
+function send(url, file, bar) {
+  const [request, body] = [new XMLHttpRequest(), new FormData()];
+  body.append("file", file, "file");
+  request.open("POST", url);
+  request.setRequestHeader("Cellfs-Script", "1");
+  request.upload.addEventListener("progress", (it) => bar.setAttribute("value", String(it.loaded / it.total)));
+  return new Promise((resolve) => {
+    request.addEventListener("loadend", () =>
+      resolve(request.getResponseHeader("Cellfs-Next") ? undefined : problemOf(request.responseText)),
+    );
+    request.send(body);
+  });
+}
+
+/**
+ * Queues an upload into the folder of the page.
+ * @param {string} name The path from that folder.
+ * @param {() => Promise<File>} open
+ */
+function upload(name, open) {
+  const folder = document.getElementById("upload")?.getAttribute("action")?.replace("upload", "");
+  const query = `${folder}&name=${encodeURIComponent(name)}`;
+  const [label, bar] = [create("bdi", "name", name), create("progress", "")];
+  const row = create("li", "notice blue", label, bar);
+  bar.ariaLabel = "Upload";
+  const finish = (/** @type {string} */ color, /** @type {(Node | string)[]} */ ...content) => {
+    row.className = `notice ${color}`;
+    row.replaceChildren(...content);
+  };
+  const run = async () => {
+    document.getElementById("uploads")?.prepend(row);
+    const answer = await fetch(`tag${query}`, { headers: FROM_SCRIPT });
+    const tag = await answer.text();
+    if (!answer.ok) return finish("red", label, problemOf(tag));
+    if (tag && !(await askToReplace(row))) return finish("gray", "Skipped ", label);
+    const problem = await send(`upload${query}&replaces=${encodeURIComponent(tag)}`, await open(), bar);
+    if (problem) return finish("red", label, problem);
+    finish("green", "Uploaded ", label);
+    for (const older of all("#uploads > .green").slice(3)) older.remove();
+  };
+  uploadsLeft += 1;
+  uploads = uploads
+    .then(run)
+    .catch(() => finish("red", label, " could not be read or sent."))
+    .then(() => {
+      uploadsLeft -= 1;
+    });
+}
+
+/**
+ * Uploads a dropped file, or the files of a dropped folder.
+ * @param {FileSystemEntry} entry
+ */
+async function uploadEntry(entry) {
+  if (entry.isFile) {
+    const file = /** @type {FileSystemFileEntry} */ (entry);
+    return upload(entry.fullPath.slice(1), () => new Promise((resolve, reject) => file.file(resolve, reject)));
+  }
+  const reader = /** @type {FileSystemDirectoryEntry} */ (entry).createReader();
+  try {
+    for (;;) {
+      /** @type {FileSystemEntry[]} */
+      const batch = await new Promise((resolve, reject) => reader.readEntries(resolve, reject));
+      if (batch.length === 0) return;
+      for (const inner of batch) await uploadEntry(inner);
+    }
+  } catch (error) {
+    const row = create("li", "notice red", `${entry.name} could not be read: ${error}`);
+    document.getElementById("uploads")?.prepend(row);
+  }
+}
+
+function chooseFiles() {
+  const chooser = Object.assign(create("input", ""), { type: "file", multiple: true });
+  chooser.addEventListener("change", () => {
+    for (const file of chooser.files ?? []) upload(file.name, async () => file);
+  });
+  chooser.click();
+}
+
+/** @param {DragEvent} event */
+function drag(event) {
+  if (!document.getElementById("upload") || !event.dataTransfer?.types.includes("Files")) return;
+  event.preventDefault();
+  document.body.classList.toggle("dropping", event.type === "dragover");
+  if (event.type !== "drop") return;
+  for (const item of event.dataTransfer.items) {
+    const [entry, file] = [item.webkitGetAsEntry(), item.getAsFile()];
+    if (entry) uploadEntry(entry);
+    else if (file) upload(file.name, async () => file);
+  }
+}
+
+// Sessions
+
+/** Leads from a bookmark to the session of this browser. Unlike cookies, storage is per port. */
+async function findSession() {
+  const directory = new URL(".", location.href).href;
+  if (document.getElementById("view")) return localStorage.setItem(SESSION_ENTRY, directory);
+  const known = localStorage.getItem(SESSION_ENTRY);
+  if (!known || !document.getElementById("sign-in") || !(await fetch(`${known}session`)).ok) return;
+  location.replace(known + location.href.slice(directory.length).split("#")[0]);
+}
+
+document.addEventListener("submit", (event) => {
+  if (!(event.target instanceof HTMLFormElement) || event.target.method !== "post") return;
+  event.preventDefault();
+  submit(event.target);
+});
+document.addEventListener("click", (event) => {
+  const button = event.target instanceof Element ? event.target.closest("button") : null;
+  if (button?.matches("[data-copy]")) copy(button);
+  if (button?.matches("[data-back]")) history.back();
+  if (button?.matches("#upload button")) {
+    event.preventDefault();
+    chooseFiles();
+  }
+});
+for (const type of ["pointerdown", "pointerup", "pointercancel", "contextmenu"]) {
+  addEventListener(type, () => {
+    isPressed = type === "pointerdown";
+  });
+}
+addEventListener("dragover", drag);
+addEventListener("dragleave", drag);
+addEventListener("drop", drag);
+addEventListener("beforeunload", (event) => {
+  if (uploadsLeft > 0) event.preventDefault();
+});
+addEventListener("pageshow", () => {
+  for (const form of all("[aria-busy]")) form.ariaBusy = null;
+});
+document.addEventListener("visibilitychange", listen);
+
+localizeTimes(document);
+fillProgressBars();
+document.getElementById("outcome")?.focus();
+listen();
+if (pollSeconds) setInterval(update, 1000 * pollSeconds);
+// Without storage, a bookmark leads to the sign-in page.
+findSession().catch(() => undefined);

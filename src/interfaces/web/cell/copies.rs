@@ -25,12 +25,23 @@ fn describe_number(number: CopyNumber) -> String {
 fn describe_total(total: FileTotal) -> String {
     match total.files {
         0 => "Nothing".to_owned(),
-        files => format!("{} in {}", format_bytes(total.bytes), format_count(files, "file", "files")),
+        files => format!(
+            "{} in {}",
+            format_bytes(total.bytes),
+            format_count(files, "file", "files")
+        ),
     }
 }
 
-async fn run_layout(request: &PageRequest, copies: Option<CopyNumber>, plan: bool) -> PageResult<LayoutReport> {
-    let change = LayoutChange { copies, ..LayoutChange::default() };
+async fn run_layout(
+    request: &PageRequest,
+    copies: Option<CopyNumber>,
+    plan: bool,
+) -> PageResult<LayoutReport> {
+    let change = LayoutChange {
+        copies,
+        ..LayoutChange::default()
+    };
     request.run(LayoutCommand { change, plan }).await
 }
 
@@ -67,8 +78,11 @@ fn node_table(report: &LayoutReport) -> Markup {
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let report = run_layout(request, None, false).await?;
     let current = report.status.number;
-    let most = u8::try_from(report.nodes.len()).unwrap_or(u8::MAX).max(current.count().unwrap_or(0));
-    let numbers = std::iter::once(CopyNumber::All).chain((1..=most.clamp(3, 16)).map(CopyNumber::Count));
+    let most = u8::try_from(report.nodes.len())
+        .unwrap_or(u8::MAX)
+        .max(current.count().unwrap_or(0));
+    let numbers =
+        std::iter::once(CopyNumber::All).chain((1..=most.clamp(3, 16)).map(CopyNumber::Count));
     let content = html! {
         form.card.stacked method="get" action="set-copies" {
             h2 { "Copies of large files" }
@@ -101,8 +115,16 @@ pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
             @if status.unplaceable.files > 0 { li { "Too few nodes can take copies of " (describe_total(status.unplaceable)) "." } }
         }
     };
-    let submit = (PageAddress::new("set-copies").with("copies", number.to_string()), html! { button.primary { "Apply" } });
-    Ok(PageView::question((MainTab::Cell, "Change the number of copies?"), &fields, submit, &PageAddress::new("copies")))
+    let submit = (
+        PageAddress::new("set-copies").with("copies", number.to_string()),
+        html! { button.primary { "Apply" } },
+    );
+    Ok(PageView::question(
+        (MainTab::Cell, "Change the number of copies?"),
+        &fields,
+        submit,
+        &PageAddress::new("copies"),
+    ))
 }
 
 pub(crate) async fn apply(request: &PageRequest) -> PageResult<ActionOutcome> {

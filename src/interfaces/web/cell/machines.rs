@@ -10,7 +10,9 @@ use crate::interfaces::web::error::PageResult;
 use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::interfaces::web::request::PageRequest;
 use crate::interfaces::web::widgets::{badge, copyable, name, names, time};
-use crate::services::members::commands::{AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand};
+use crate::services::members::commands::{
+    AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
+};
 
 const DAY_S: u64 = 86_400;
 
@@ -63,10 +65,19 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let expires_s = request.parsed(("expires", "validity"), duration::parse)?.unwrap_or(DAY_S);
-    let command = InviteCommand { uses: 1, expires_s, only_token: false };
+    let expires_s = request
+        .parsed(("expires", "validity"), duration::parse)?
+        .unwrap_or(DAY_S);
+    let command = InviteCommand {
+        uses: 1,
+        expires_s,
+        only_token: false,
+    };
     let (ticket, outdated) = match request.fields.has("read-only") {
-        true => request.run(ReadOnlyInviteCommand(command)).await.map(|it| (it.ticket, it.outdated))?,
+        true => request
+            .run(ReadOnlyInviteCommand(command))
+            .await
+            .map(|it| (it.ticket, it.outdated))?,
         false => (request.run(command).await?, Vec::new()),
     };
     let message = html! {
@@ -85,12 +96,24 @@ pub(crate) fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
         p.pairing { (name(&code)) }
         p.muted { "A member can read and change all files." }
     };
-    let submit = (PageAddress::new("admit").with("code", code), html! { button.primary { "Admit" } });
-    Ok(PageView::question((MainTab::Cell, "Admit this machine?"), &fields, submit, &PageAddress::new("cell")))
+    let submit = (
+        PageAddress::new("admit").with("code", code),
+        html! { button.primary { "Admit" } },
+    );
+    Ok(PageView::question(
+        (MainTab::Cell, "Admit this machine?"),
+        &fields,
+        submit,
+        &PageAddress::new("cell"),
+    ))
 }
 
 pub(crate) async fn admit(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let member = request.run(AdmitCommand { code: request.required("code")? }).await?;
+    let member = request
+        .run(AdmitCommand {
+            code: request.required("code")?,
+        })
+        .await?;
     let message = html! { "Admitted " (name(&member.name)) ". If that machine asks, confirm the code there too." };
     Ok(ActionOutcome::done(PageAddress::new("cell"), &message))
 }

@@ -66,8 +66,12 @@ fn row(mirror: &MirrorStatus) -> Markup {
 }
 
 pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let direction = DIRECTIONS.iter().find(|it| it.0.as_bytes() == request.fields.bytes("direction"));
-    let (pull, push) = direction.ok_or_else(|| PageError::invalid("choose where the changes go"))?.1;
+    let direction = DIRECTIONS
+        .iter()
+        .find(|it| it.0.as_bytes() == request.fields.bytes("direction"));
+    let (pull, push) = direction
+        .ok_or_else(|| PageError::invalid("choose where the changes go"))?
+        .1;
     let added = request.run(AddMirrorCommand {
         volume: Some(request.volume()?),
         url: SecretText(request.required("url")?),
@@ -91,16 +95,32 @@ pub(crate) async fn add(request: &PageRequest) -> PageResult<ActionOutcome> {
 }
 
 pub(crate) async fn ask_remove(request: &PageRequest) -> PageResult<PageView> {
-    let (id, mirrors) = (request.required("id")?, request.run(StatusCommand).await?.mirrors);
+    let (id, mirrors) = (
+        request.required("id")?,
+        request.run(StatusCommand).await?.mirrors,
+    );
     let mirror = mirrors.iter().find(|it| it.id == id);
-    let mirror = mirror.ok_or_else(|| PageError::new(StatusCode::NOT_FOUND, "there is no such mirror"))?;
+    let mirror =
+        mirror.ok_or_else(|| PageError::new(StatusCode::NOT_FOUND, "there is no such mirror"))?;
     let fields = html! { p { "The cell stops mirroring " strong { (name(&mirror.url)) } ". Both sides keep what they have." } };
-    let submit = (PageAddress::new("remove-mirror").with("id", id), html! { button.danger { "Remove" } });
-    Ok(PageView::question((MainTab::Cell, "Remove this mirror?"), &fields, submit, &PageAddress::new("mirrors")))
+    let submit = (
+        PageAddress::new("remove-mirror").with("id", id),
+        html! { button.danger { "Remove" } },
+    );
+    Ok(PageView::question(
+        (MainTab::Cell, "Remove this mirror?"),
+        &fields,
+        submit,
+        &PageAddress::new("mirrors"),
+    ))
 }
 
 pub(crate) async fn remove(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let removed = request.run(RemoveMirrorCommand { mirror: SecretText(request.required("id")?) }).await?;
+    let removed = request
+        .run(RemoveMirrorCommand {
+            mirror: SecretText(request.required("id")?),
+        })
+        .await?;
     let message = html! {
         p { "Removed the mirror " (name(&removed.mirror.url)) "." }
         (unreached(&removed.unconfirmed, "They may go on mirroring until they connect."))

@@ -21,8 +21,15 @@ const FIELDS: [&str; 6] = ["volume", "all", "within", "daily", "monthly", "histo
 
 /// Formats a period exactly, and as the form reads it.
 fn format_period(seconds: u64) -> String {
-    let mut units = [(86_400, "day", "days"), (3_600, "hour", "hours"), (60, "minute", "minutes")].into_iter();
-    let (size, one, many) = units.find(|it| seconds.is_multiple_of(it.0)).unwrap_or((1, "second", "seconds"));
+    let mut units = [
+        (86_400, "day", "days"),
+        (3_600, "hour", "hours"),
+        (60, "minute", "minutes"),
+    ]
+    .into_iter();
+    let (size, one, many) = units
+        .find(|it| seconds.is_multiple_of(it.0))
+        .unwrap_or((1, "second", "seconds"));
     format_count(seconds / size, one, many)
 }
 
@@ -48,36 +55,86 @@ fn freed_bytes(report: &RetentionReport) -> u64 {
 }
 
 fn list_losses(loss: PolicyLoss) -> Vec<String> {
-    let versions = format_count(loss.versions, "old version of a large file", "old versions of large files");
+    let versions = format_count(
+        loss.versions,
+        "old version of a large file",
+        "old versions of large files",
+    );
     let parts = [
-        (loss.versions, format!("{versions} ({})", format_bytes(loss.bytes))),
-        (loss.commits, format_count(loss.commits, "commit", "commits")),
-        (loss.snapshots, format_count(loss.snapshots, "daily or monthly state", "daily or monthly states")),
-        (loss.ref_bytes, format_bytes(loss.ref_bytes) + " of history on other branches and tags"),
+        (
+            loss.versions,
+            format!("{versions} ({})", format_bytes(loss.bytes)),
+        ),
+        (
+            loss.commits,
+            format_count(loss.commits, "commit", "commits"),
+        ),
+        (
+            loss.snapshots,
+            format_count(
+                loss.snapshots,
+                "daily or monthly state",
+                "daily or monthly states",
+            ),
+        ),
+        (
+            loss.ref_bytes,
+            format_bytes(loss.ref_bytes) + " of history on other branches and tags",
+        ),
     ];
-    parts.into_iter().filter(|it| it.0 > 0).map(|it| it.1).collect()
+    parts
+        .into_iter()
+        .filter(|it| it.0 > 0)
+        .map(|it| it.1)
+        .collect()
 }
 
 async fn current_report(request: &PageRequest) -> PageResult<RetentionReport> {
     let volume = Some(request.volume()?);
-    request.run(RetentionCommand { volume, change: None, history: None, dry_run: false }).await
+    request
+        .run(RetentionCommand {
+            volume,
+            change: None,
+            history: None,
+            dry_run: false,
+        })
+        .await
 }
 
 async fn run_change(request: &PageRequest, dry_run: bool) -> PageResult<RetentionReport> {
     let (mut change, mut history) = (PolicyChange::KeepAll, None);
     if !request.fields.has("all") {
         change = PolicyChange::Set(RetentionPolicy {
-            keep_within: request.parsed(("within", "every version"), duration::parse_period)?.unwrap_or(0),
-            keep_daily: request.parsed(("daily", "days"), u32::from_str)?.unwrap_or(0),
-            keep_monthly: request.parsed(("monthly", "months"), u32::from_str)?.unwrap_or(0),
+            keep_within: request
+                .parsed(("within", "every version"), duration::parse_period)?
+                .unwrap_or(0),
+            keep_daily: request
+                .parsed(("daily", "days"), u32::from_str)?
+                .unwrap_or(0),
+            keep_monthly: request
+                .parsed(("monthly", "months"), u32::from_str)?
+                .unwrap_or(0),
         });
         if request.fields.has("history") {
             // The form lacks the patterns of `--history-of`, so those stay as they are.
-            history = Some(current_report(request).await?.history.map(|it| it.refs).unwrap_or_default());
+            history = Some(
+                current_report(request)
+                    .await?
+                    .history
+                    .map(|it| it.refs)
+                    .unwrap_or_default(),
+            );
         }
     }
     let (volume, change) = (Some(request.volume()?), Some(change));
-    request.run(RetentionCommand { volume, change, history, dry_run }).await
+    request
+        .run(RetentionCommand {
+            volume,
+            change,
+            history,
+            dry_run,
+        })
+        .await
 }
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
@@ -133,10 +190,17 @@ pub(crate) async fn ask(request: &PageRequest) -> PageResult<PageView> {
         }
     };
     let pass_on = |address: PageAddress, field| address.with(field, request.fields.bytes(field));
-    let action = FIELDS.into_iter().fold(PageAddress::new("set-retention"), pass_on);
+    let action = FIELDS
+        .into_iter()
+        .fold(PageAddress::new("set-retention"), pass_on);
     let button = html! { button.(if losses.is_empty() { "primary" } else { "danger" }) { "Set the policy" } };
     let back = PageAddress::new("retention").with("volume", &report.volume);
-    Ok(PageView::question((MainTab::Cell, "Set this retention policy?"), &fields, (action, button), &back))
+    Ok(PageView::question(
+        (MainTab::Cell, "Set this retention policy?"),
+        &fields,
+        (action, button),
+        &back,
+    ))
 }
 
 pub(crate) async fn apply(request: &PageRequest) -> PageResult<ActionOutcome> {
@@ -145,5 +209,8 @@ pub(crate) async fn apply(request: &PageRequest) -> PageResult<ActionOutcome> {
         p { "The policy is set." }
         (unreached(&report.unreached, "They get the policy when they connect."))
     };
-    Ok(ActionOutcome::done(PageAddress::new("retention").with("volume", &report.volume), &message))
+    Ok(ActionOutcome::done(
+        PageAddress::new("retention").with("volume", &report.volume),
+        &message,
+    ))
 }

@@ -11,7 +11,9 @@ use crate::interfaces::web::error::{PageError, PageResult};
 use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::interfaces::web::request::PageRequest;
 use crate::interfaces::web::widgets::{badge, copyable, name, time, unreached};
-use crate::services::tokens::commands::{ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary};
+use crate::services::tokens::commands::{
+    ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenSummary,
+};
 
 /// Each level with its value in the form and its label.
 const RIGHTS: [(AccessRights, &str, &str); 3] = [
@@ -67,11 +69,15 @@ fn row(token: &TokenSummary) -> Markup {
 }
 
 pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
-    let rights = RIGHTS.iter().find(|it| it.1.as_bytes() == request.fields.bytes("rights"));
+    let rights = RIGHTS
+        .iter()
+        .find(|it| it.1.as_bytes() == request.fields.bytes("rights"));
     let all_volumes = request.fields.bytes("volume") == b"*";
     let created = request.run(NewTokenCommand {
         name: request.required("name")?,
-        rights: rights.ok_or_else(|| PageError::invalid("choose the rights"))?.0,
+        rights: rights
+            .ok_or_else(|| PageError::invalid("choose the rights"))?
+            .0,
         volume: (!all_volumes).then(|| request.volume()).transpose()?,
         all_volumes,
         // An empty path must not widen the token to the whole volume.
@@ -92,17 +98,37 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
 pub(crate) fn ask_revoke(request: &PageRequest) -> PageResult<PageView> {
     let token = request.required("name")?;
     let fields = html! { p { "Every program, browser and SSH key that uses " strong { (name(&token)) } " loses its access. This cannot be undone." } };
-    let submit = (PageAddress::new("revoke").with("name", token), html! { button.danger { "Revoke" } });
-    Ok(PageView::question((MainTab::Cell, "Revoke this token?"), &fields, submit, &PageAddress::new("tokens")))
+    let submit = (
+        PageAddress::new("revoke").with("name", token),
+        html! { button.danger { "Revoke" } },
+    );
+    Ok(PageView::question(
+        (MainTab::Cell, "Revoke this token?"),
+        &fields,
+        submit,
+        &PageAddress::new("tokens"),
+    ))
 }
 
 pub(crate) async fn revoke(request: &PageRequest) -> PageResult<ActionOutcome> {
     let token = request.required("name")?;
-    let revoked = request.run(RevokeTokenCommand { name: token.clone() }).await?;
+    let revoked = request
+        .run(RevokeTokenCommand {
+            name: token.clone(),
+        })
+        .await?;
     let message = html! {
         p { "Revoked " (name(&token)) "." }
         (unreached(&revoked.unreached, "They accept the token until they reconnect."))
     };
-    let color = if revoked.unreached.is_empty() { "green" } else { "yellow" };
-    Ok(ActionOutcome::with_notice(PageAddress::new("tokens"), color, &message))
+    let color = if revoked.unreached.is_empty() {
+        "green"
+    } else {
+        "yellow"
+    };
+    Ok(ActionOutcome::with_notice(
+        PageAddress::new("tokens"),
+        color,
+        &message,
+    ))
 }

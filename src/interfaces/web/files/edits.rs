@@ -23,8 +23,16 @@ pub(crate) fn ask_new_folder(place: &VolumePlace<'_>) -> PageView {
     let fields = html! {
         label { span { "Name of the folder in " (name(place.name())) } input name="name" required autofocus autocomplete="off"; }
     };
-    let submit = (place.link("new-folder"), html! { button.primary { "Create" } });
-    PageView::question((MainTab::Files, "New folder"), &fields, submit, &place.link("files"))
+    let submit = (
+        place.link("new-folder"),
+        html! { button.primary { "Create" } },
+    );
+    PageView::question(
+        (MainTab::Files, "New folder"),
+        &fields,
+        submit,
+        &place.link("files"),
+    )
 }
 
 pub(crate) async fn make_folder(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
@@ -34,8 +42,13 @@ pub(crate) async fn make_folder(place: &VolumePlace<'_>) -> PageResult<ActionOut
         return Err(PageError::invalid("that is not a name"));
     }
     let edit = PathEdit::MakeDirectory(WriteAttributes::default());
-    folder.change(edit, None, &mut ReceivedBody::default()).await?;
-    Ok(ActionOutcome::done(folder.link("files"), &html! { "Created " (name(folder.name())) "." }))
+    folder
+        .change(edit, None, &mut ReceivedBody::default())
+        .await?;
+    Ok(ActionOutcome::done(
+        folder.link("files"),
+        &html! { "Created " (name(folder.name())) "." },
+    ))
 }
 
 pub(crate) async fn ask_rename(place: &VolumePlace<'_>) -> PageResult<PageView> {
@@ -47,24 +60,47 @@ pub(crate) async fn ask_rename(place: &VolumePlace<'_>) -> PageResult<PageView> 
         }
         p.muted { "To move it, give the whole path, such as " code { "/archive/notes.txt" } "." }
     };
-    let submit = (place.link("rename").with("seen", entry.etag), html! { button.primary { "Rename" } });
+    let submit = (
+        place.link("rename").with("seen", entry.etag),
+        html! { button.primary { "Rename" } },
+    );
     let back = place.parent_or_self().link("files");
-    Ok(PageView::question((MainTab::Files, "Rename"), &fields, submit, &back))
+    Ok(PageView::question(
+        (MainTab::Files, "Rename"),
+        &fields,
+        submit,
+        &back,
+    ))
 }
 
 pub(crate) async fn rename(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
     let typed = typed_name(place)?;
     let mut above = place.path.names();
-    above.truncate(if typed.starts_with(b"/") { 0 } else { above.len().saturating_sub(1) });
-    let target = place.with_path(VolumePath::from_names(&above)).below(typed)?;
+    above.truncate(if typed.starts_with(b"/") {
+        0
+    } else {
+        above.len().saturating_sub(1)
+    });
+    let target = place
+        .with_path(VolumePath::from_names(&above))
+        .below(typed)?;
     if target.path == place.path {
         return Err(PageError::invalid("that is the present name"));
     }
-    let edit = PathEdit::Transfer { to: target.path.clone(), is_copy: false, overwrites: false };
+    let edit = PathEdit::Transfer {
+        to: target.path.clone(),
+        is_copy: false,
+        overwrites: false,
+    };
     let seen = place.request.required("seen")?;
-    place.change(edit, Some(seen), &mut ReceivedBody::default()).await?;
+    place
+        .change(edit, Some(seen), &mut ReceivedBody::default())
+        .await?;
     let message = html! { "Renamed " (name(place.name())) " to " (name(typed)) "." };
-    Ok(ActionOutcome::done(target.parent_or_self().link("files"), &message))
+    Ok(ActionOutcome::done(
+        target.parent_or_self().link("files"),
+        &message,
+    ))
 }
 
 pub(crate) async fn ask_delete(place: &VolumePlace<'_>) -> PageResult<PageView> {
@@ -78,20 +114,41 @@ pub(crate) async fn ask_delete(place: &VolumePlace<'_>) -> PageResult<PageView> 
         }
         p.muted { "History can bring it back for as long as the retention policy keeps old versions." }
     };
-    let title = if is_folder { "Delete this folder?" } else { "Delete this file?" };
-    let submit = (place.link("delete").with("seen", entry.etag), html! { button.danger { "Delete" } });
+    let title = if is_folder {
+        "Delete this folder?"
+    } else {
+        "Delete this file?"
+    };
+    let submit = (
+        place.link("delete").with("seen", entry.etag),
+        html! { button.danger { "Delete" } },
+    );
     let back = place.parent_or_self().link("files");
-    Ok(PageView::question((MainTab::Files, title), &fields, submit, &back))
+    Ok(PageView::question(
+        (MainTab::Files, title),
+        &fields,
+        submit,
+        &back,
+    ))
 }
 
 pub(crate) async fn delete(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
-    let (edit, seen) = (PathEdit::Delete { is_recursive: true }, place.request.required("seen")?);
-    place.change(edit, Some(seen), &mut ReceivedBody::default()).await?;
+    let (edit, seen) = (
+        PathEdit::Delete { is_recursive: true },
+        place.request.required("seen")?,
+    );
+    place
+        .change(edit, Some(seen), &mut ReceivedBody::default())
+        .await?;
     let folder = place.parent_or_self();
     let message = html! {
         "Deleted " (name(place.name())) ". " a href=(folder.link("deleted")) { "See the deleted files" }
     };
     // A token for a single path has nothing left to browse.
-    let next = folder.link(if folder.path == place.path { "deleted" } else { "files" });
+    let next = folder.link(if folder.path == place.path {
+        "deleted"
+    } else {
+        "files"
+    });
     Ok(ActionOutcome::done(next, &message))
 }

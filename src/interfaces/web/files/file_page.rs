@@ -52,7 +52,11 @@ pub(super) async fn show(
     };
     // Other nodes receive the file without an event on this node.
     let view = PageView::new(MainTab::Files, place.name(), body);
-    Ok(if at.is_none() { view.polled_every(5) } else { view })
+    Ok(if at.is_none() {
+        view.polled_every(5)
+    } else {
+        view
+    })
 }
 
 fn holders(mut report: LocateReport, tag: &str) -> Markup {

@@ -22,7 +22,14 @@ const PICTURE_BYTES_MAX: u64 = 64 << 20;
 
 /// The types that browsers show as pictures.
 const PICTURE_TYPES: [&str; 8] = [
-    "image/avif", "image/bmp", "image/gif", "image/jpeg", "image/png", "image/svg+xml", "image/webp", "image/x-icon",
+    "image/avif",
+    "image/bmp",
+    "image/gif",
+    "image/jpeg",
+    "image/png",
+    "image/svg+xml",
+    "image/webp",
+    "image/x-icon",
 ];
 
 pub(super) fn picture_type(place: &VolumePlace<'_>) -> Option<&'static str> {
@@ -43,7 +50,9 @@ impl FilePreview {
     ) -> Self {
         let (size, is_link) = (description.size, description.kind == "link");
         Self::Other(match content {
-            StoredContent::Buffered(target) if is_link => html! { p.remark { "A symbolic link to " (name(&target)) } },
+            StoredContent::Buffered(target) if is_link => {
+                html! { p.remark { "A symbolic link to " (name(&target)) } }
+            }
             _ if picture_type(place).is_some() && size <= PICTURE_BYTES_MAX => {
                 // The tag changes the address with the content, so that an update loads the picture.
                 let source = place.link("content").at(at).with("tag", &description.etag);
@@ -52,19 +61,29 @@ impl FilePreview {
             StoredContent::Buffered(bytes) if is_utf8_text(&bytes, size) => {
                 return Self::Text(String::from_utf8_lossy(&bytes).into_owned());
             }
-            StoredContent::Buffered(bytes) if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") => {
+            StoredContent::Buffered(bytes)
+                if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") =>
+            {
                 return Self::Text(text_file::decode(&bytes));
             }
-            _ => html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } },
+            _ => {
+                html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } }
+            }
         })
     }
 
     /// Reads a version. A version that cannot be read becomes a remark that says why.
     pub(crate) async fn load(place: &VolumePlace<'_>, at: Option<&str>) -> Self {
         match place.read(at, ListingQuery::default()).await {
-            Ok(PathContents::File { description, content, .. }) => Self::new((place, at), &description, content),
+            Ok(PathContents::File {
+                description,
+                content,
+                ..
+            }) => Self::new((place, at), &description, content),
             Ok(PathContents::Directory(_)) => Self::Other(html! { p.remark { "A folder" } }),
-            Err(error) => Self::Other(html! { p.remark { "Not shown: " (name(error.to_string())) } }),
+            Err(error) => {
+                Self::Other(html! { p.remark { "Not shown: " (name(error.to_string())) } })
+            }
         }
     }
 

@@ -20,8 +20,14 @@ fn matching_ends(path: &[u8], previous: &[u8], wanted: &str) -> Vec<usize> {
     let (mut ends, mut start) = (Vec::new(), 0);
     for name in path.split(|byte| *byte == b'/') {
         let end = start + name.len();
-        let is_known = path.get(..=end).is_some_and(|directory| previous.starts_with(directory));
-        if !is_known && String::from_utf8_lossy(name).to_lowercase().contains(wanted) {
+        let is_known = path
+            .get(..=end)
+            .is_some_and(|directory| previous.starts_with(directory));
+        if !is_known
+            && String::from_utf8_lossy(name)
+                .to_lowercase()
+                .contains(wanted)
+        {
             ends.push(end);
         }
         start = end + 1;
@@ -49,21 +55,31 @@ pub(super) async fn find_names(
         };
         for file in batch.entries {
             if entries.len() >= PAGE_ENTRIES {
-                return Ok(FolderRows { entries, next: Some(after) });
+                return Ok(FolderRows {
+                    entries,
+                    next: Some(after),
+                });
             }
             let path = file.name.as_bytes();
             for end in matching_ends(path, &after, &wanted) {
                 let mut found: PageEntry = file.clone();
                 if end < path.len() {
                     found.name = VolumePath::new(&path[..end]).unwrap_or_default();
-                    found.description = EntryDescription { kind: "directory".into(), modified: 0, ..found.description };
+                    found.description = EntryDescription {
+                        kind: "directory".into(),
+                        modified: 0,
+                        ..found.description
+                    };
                 }
                 entries.push(found);
             }
             after = path.to_vec();
         }
         if !batch.has_more || started.elapsed() > SEARCH_TIME {
-            return Ok(FolderRows { entries, next: batch.has_more.then_some(after) });
+            return Ok(FolderRows {
+                entries,
+                next: batch.has_more.then_some(after),
+            });
         }
     }
 }
@@ -74,7 +90,10 @@ mod tests {
 
     #[test]
     fn each_matching_name_is_reported_once() {
-        assert_eq!(matching_ends("Tax/2026/TAXÉ".as_bytes(), b"", "tax"), [3, 14]);
+        assert_eq!(
+            matching_ends("Tax/2026/TAXÉ".as_bytes(), b"", "tax"),
+            [3, 14]
+        );
         assert_eq!(matching_ends(b"tax/b", b"tax/a", "tax"), [0; 0]);
         assert_eq!(matching_ends(b"tax/b", b"tax.txt", "tax"), [3]);
     }

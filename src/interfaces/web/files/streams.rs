@@ -45,16 +45,29 @@ pub(crate) async fn download(
 ) -> PageResult<Response<ResponseBody>> {
     let (place, at) = (request.place()?, request.fields.text("at"));
     if place.stat(at.as_deref()).await?.kind == "directory" {
-        return Err(PageError::invalid("a folder cannot be downloaded").hint("open it, and download its files"));
+        return Err(PageError::invalid("a folder cannot be downloaded")
+            .hint("open it, and download its files"));
     }
-    let mut target = format!("/v1/files/{}/{}", place.volume, escape(place.path.as_bytes()));
+    let mut target = format!(
+        "/v1/files/{}/{}",
+        place.volume,
+        escape(place.path.as_bytes())
+    );
     target.extend(at.map(|at| format!("?at={}", escape(at.as_bytes()))));
     let mut response = ask_api(request, (sent, peer), &target).await?;
     if response.status().is_success() {
         let name = visible_text(place.name());
         let name = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);
-        set_header(&mut response, header::CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}"));
-        set_header(&mut response, header::CONTENT_TYPE, picture_type(&place).unwrap_or(OCTET_STREAM));
+        set_header(
+            &mut response,
+            header::CONTENT_DISPOSITION,
+            format!("attachment; filename*=UTF-8''{name}"),
+        );
+        set_header(
+            &mut response,
+            header::CONTENT_TYPE,
+            picture_type(&place).unwrap_or(OCTET_STREAM),
+        );
     }
     Ok(response)
 }

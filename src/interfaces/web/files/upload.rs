@@ -81,7 +81,9 @@ impl UploadedForm {
             given => given,
         })?;
         let edit = PathEdit::Write(WriteAttributes::default());
-        target.change(edit, request.fields.text("replaces"), self).await?;
+        target
+            .change(edit, request.fields.text("replaces"), self)
+            .await?;
         Ok(target)
     }
 }
@@ -91,9 +93,15 @@ pub(crate) async fn receive(
     headers: &HeaderMap,
     body: Incoming,
 ) -> PageResult<ActionOutcome> {
-    let media_type = headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let media_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|it| it.to_str().ok());
     let decoder = FormDecoder::for_media_type(media_type.unwrap_or_default())?;
-    let mut form = UploadedForm { body, decoder: decoder.ok_or(FormError::NoFile)?, start: None };
+    let mut form = UploadedForm {
+        body,
+        decoder: decoder.ok_or(FormError::NoFile)?,
+        start: None,
+    };
     let stored = form.store(request).await;
     // A browser that is still sending would miss a refusal if the connection closed.
     tokio::spawn(drain_body(form.body));

@@ -20,9 +20,14 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let id = place.request.required("id")?;
     let described = describe_versions(place, vec![(id.clone(), place.path.clone())]).await?;
     let changes = described.into_iter().next().flatten().ok_or_else(|| {
-        PageError::new(StatusCode::NOT_FOUND, "that version is unknown, or has changed nothing here")
+        PageError::new(
+            StatusCode::NOT_FOUND,
+            "that version is unknown, or has changed nothing here",
+        )
     })?;
-    let (compared, rest) = changes.paths.split_at(changes.paths.len().min(COMPARED_MAX));
+    let (compared, rest) = changes
+        .paths
+        .split_at(changes.paths.len().min(COMPARED_MAX));
     let mut sections = Vec::new();
     for path in compared {
         let file = place.with_path(path.path.clone());
@@ -62,7 +67,10 @@ async fn compare(
     let has_content = path.kind != "directory" && path.change != "attributes";
     let before = before.filter(|_| has_content && path.change != "created");
     let after = Some(id).filter(|_| has_content && path.change != "deleted");
-    let mut versions = [FilePreview::Text(String::new()), FilePreview::Text(String::new())];
+    let mut versions = [
+        FilePreview::Text(String::new()),
+        FilePreview::Text(String::new()),
+    ];
     for (version, at) in versions.iter_mut().zip([before, after]) {
         if at.is_some() {
             *version = FilePreview::load(file, at).await;

@@ -34,7 +34,10 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
             rows.push(row(&former, file));
         }
     }
-    let folder = deleted.directory.as_ref().filter(|_| request.is_owner() && request.may_write());
+    let folder = deleted
+        .directory
+        .as_ref()
+        .filter(|_| request.is_owner() && request.may_write());
     let body = html! {
         (heading(place, "deleted")?)
         section #deleted.card.flush data-live aria-label="Deleted files" {

@@ -35,7 +35,11 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
         return Err(refuse_folder());
     }
     let present = place.find(None).await?;
-    let shown = if place.path.is_root() { place.name() } else { place.path.as_bytes() };
+    let shown = if place.path.is_root() {
+        place.name()
+    } else {
+        place.path.as_bytes()
+    };
     let fields = html! {
         p { strong { (name(shown)) } " will be as it was at " (revision(&at)) ", on all nodes." }
         @if present.is_some() {
@@ -46,33 +50,66 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
             }
         }
     };
-    let action = place.link("restore").at(Some(&at)).with("seen", present.map(|it| it.etag).unwrap_or_default());
-    let title = if is_folder { "Restore this folder?" } else { "Restore this file?" };
+    let action = place
+        .link("restore")
+        .at(Some(&at))
+        .with("seen", present.map(|it| it.etag).unwrap_or_default());
+    let title = if is_folder {
+        "Restore this folder?"
+    } else {
+        "Restore this file?"
+    };
     let submit = (action, html! { button.primary { "Restore" } });
-    Ok(PageView::question((MainTab::History, title), &fields, submit, &place.link("files").at(Some(&at))))
+    Ok(PageView::question(
+        (MainTab::History, title),
+        &fields,
+        submit,
+        &place.link("files").at(Some(&at)),
+    ))
 }
 
 pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
     let request = place.request;
     let (at, seen) = (request.required("at")?, request.fields.text("seen"));
     if place.find(None).await?.map(|it| it.etag) != seen {
-        return Ok(ActionOutcome { next: place.link("restore").at(Some(&at)), notice: None });
+        return Ok(ActionOutcome {
+            next: place.link("restore").at(Some(&at)),
+            notice: None,
+        });
     }
-    let (next, restored) = (place.link("files"), html! { "Restored " (name(place.name())) "." });
+    let (next, restored) = (
+        place.link("files"),
+        html! { "Restored " (name(place.name())) "." },
+    );
     if !request.is_owner() {
         copy_from_past(place, &at, seen).await?;
         return Ok(ActionOutcome::done(next, &restored));
     }
-    let report = request.run(RestoreCommand { of: place.to_command(), at }).await?;
+    let report = request
+        .run(RestoreCommand {
+            of: place.to_command(),
+            at,
+        })
+        .await?;
     let skipped = report.skipped.len() as u64 + report.more_skipped;
-    Ok(match (skipped, report.made + report.changed + report.removed) {
-        (0, 0) => ActionOutcome::with_notice(next, "blue", &html! { "Nothing differed from that state, so nothing was changed." }),
-        (0, _) => ActionOutcome::done(next, &restored),
-        _ => ActionOutcome::with_notice(next, "yellow", &html! {
-            p { (format_count(skipped, "file", "files")) " could not be restored. Everything else was." }
-            ul { @for file in report.skipped.iter().take(SKIPPED_LINES_MAX) { li { (name(file.path.as_bytes())) ": " (file.reason.describe()) } } }
-        }),
-    })
+    Ok(
+        match (skipped, report.made + report.changed + report.removed) {
+            (0, 0) => ActionOutcome::with_notice(
+                next,
+                "blue",
+                &html! { "Nothing differed from that state, so nothing was changed." },
+            ),
+            (0, _) => ActionOutcome::done(next, &restored),
+            _ => ActionOutcome::with_notice(
+                next,
+                "yellow",
+                &html! {
+                    p { (format_count(skipped, "file", "files")) " could not be restored. Everything else was." }
+                    ul { @for file in report.skipped.iter().take(SKIPPED_LINES_MAX) { li { (name(file.path.as_bytes())) ": " (file.reason.describe()) } } }
+                },
+            ),
+        },
+    )
 }
 
 /// An old version as the content of a write.
@@ -89,10 +126,12 @@ impl UploadSource for PastContent {
             StoredContent::Buffered(bytes) => Ok(Some(bytes).filter(|it| !it.is_empty())),
             StoredContent::Streamed(reader) if offset >= reader.len() => Ok(None),
             StoredContent::Streamed(mut reader) => {
-                let read = tokio::task::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
+                let read =
+                    tokio::task::spawn_blocking(move || (reader.read(offset, READ_BYTES), reader));
                 let (bytes, reader) = read.await?;
                 let bytes = bytes?;
-                (self.content, self.offset) = (StoredContent::Streamed(reader), offset + bytes.len() as u64);
+                (self.content, self.offset) =
+                    (StoredContent::Streamed(reader), offset + bytes.len() as u64);
                 Ok(Some(bytes))
             }
         }
@@ -100,14 +139,28 @@ impl UploadSource for PastContent {
 }
 
 async fn copy_from_past(place: &VolumePlace<'_>, at: &str, seen: Option<String>) -> PageResult<()> {
-    let PathContents::File { description, content, .. } = place.read(Some(at), ListingQuery::default()).await? else {
+    let PathContents::File {
+        description,
+        content,
+        ..
+    } = place.read(Some(at), ListingQuery::default()).await?
+    else {
         return Err(refuse_folder());
     };
     let files = &place.request.gateway.files;
-    let status = files.stat(&mut place.call(), place.path.clone(), Some(at.to_owned())).await?;
+    let status = files
+        .stat(&mut place.call(), place.path.clone(), Some(at.to_owned()))
+        .await?;
     let edit = match &content {
-        StoredContent::Buffered(target) if description.kind == "link" => PathEdit::MakeLink(target.to_vec()),
-        _ => PathEdit::Write(WriteAttributes { mode: Some(status.mode & 0o777), ..WriteAttributes::default() }),
+        StoredContent::Buffered(target) if description.kind == "link" => {
+            PathEdit::MakeLink(target.to_vec())
+        }
+        _ => PathEdit::Write(WriteAttributes {
+            mode: Some(status.mode & 0o777),
+            ..WriteAttributes::default()
+        }),
     };
-    place.change(edit, seen, &mut PastContent { content, offset: 0 }).await
+    place
+        .change(edit, seen, &mut PastContent { content, offset: 0 })
+        .await
 }

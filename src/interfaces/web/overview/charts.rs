@@ -20,11 +20,14 @@ type ChartPoint = (u64, u64);
 
 /// Returns the bytes per second between the samples, as steps.
 fn rates(samples: &[UsageSample], total: impl Fn(&UsageSample) -> u64) -> Vec<ChartPoint> {
-    let steps = samples.iter().zip(samples.iter().skip(1)).flat_map(|(a, b)| {
-        let bytes = total(b).saturating_sub(total(a));
-        let rate = bytes.saturating_mul(1000) / b.time_ms.saturating_sub(a.time_ms).max(1);
-        [(a.time_ms, rate), (b.time_ms, rate)]
-    });
+    let steps = samples
+        .iter()
+        .zip(samples.iter().skip(1))
+        .flat_map(|(a, b)| {
+            let bytes = total(b).saturating_sub(total(a));
+            let rate = bytes.saturating_mul(1000) / b.time_ms.saturating_sub(a.time_ms).max(1);
+            [(a.time_ms, rate), (b.time_ms, rate)]
+        });
     steps.collect()
 }
 
@@ -59,8 +62,15 @@ fn plot(
 }
 
 pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
-    let (received, sent) = (rates(samples, |it| it.received), rates(samples, |it| it.sent));
-    let top = received.iter().chain(&sent).map(|it| it.1).fold(RATE_TOP_MIN, u64::max);
+    let (received, sent) = (
+        rates(samples, |it| it.received),
+        rates(samples, |it| it.sent),
+    );
+    let top = received
+        .iter()
+        .chain(&sent)
+        .map(|it| it.1)
+        .fold(RATE_TOP_MIN, u64::max);
     let latest = |points: &[ChartPoint]| format_bytes(points.last().map_or(0, |it| it.1));
     html! {
         header {
@@ -75,7 +85,10 @@ pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
 }
 
 pub(super) fn disk(samples: &[UsageSample]) -> Markup {
-    let used: Vec<_> = samples.iter().filter_map(|it| Some((it.time_ms, it.disk?.0))).collect();
+    let used: Vec<_> = samples
+        .iter()
+        .filter_map(|it| Some((it.time_ms, it.disk?.0)))
+        .collect();
     let values = || used.iter().map(|it| it.1);
     let (least, most) = (values().min().unwrap_or(0), values().max().unwrap_or(0));
     let margin = (most - least).max(DISK_RANGE_MIN) / 2;
@@ -96,11 +109,12 @@ mod tests {
 
     #[test]
     fn rates_follow_the_totals_and_outlast_a_reset() {
-        let samples = [(0, 0), (60_000, 60 << 20), (120_000, 0)].map(|(time_ms, sent)| UsageSample {
-            time_ms,
-            sent,
-            ..UsageSample::default()
-        });
+        let samples =
+            [(0, 0), (60_000, 60 << 20), (120_000, 0)].map(|(time_ms, sent)| UsageSample {
+                time_ms,
+                sent,
+                ..UsageSample::default()
+            });
         let chart = traffic(&samples).into_string();
         assert!(chart.contains(r#"<polyline class="second" points="0,0 300,0 300,100 600,100 ">"#));
         assert!(chart.contains("1.0 MiB/s"));

@@ -52,13 +52,19 @@ impl DepartureCheck {
                 let started = Instant::now();
                 let report = commands.call(LossesCommand { node: None }).await;
                 let next_check = Instant::now() + started.elapsed() * REST_FACTOR;
-                *lock(&this.last) = Some(DepartureResult { situation, report, next_check });
+                *lock(&this.last) = Some(DepartureResult {
+                    situation,
+                    report,
+                    next_check,
+                });
                 drop(turn);
             });
         }
         let _ = tokio::time::timeout(PATIENCE, self.running.lock()).await;
         let last = lock(&self.last);
-        last.as_ref().filter(|it| it.situation == situation).map(|it| it.report.clone())
+        last.as_ref()
+            .filter(|it| it.situation == situation)
+            .map(|it| it.report.clone())
     }
 }
 
@@ -72,24 +78,55 @@ fn verdict(color: &str, title: &str, details: &Markup) -> Markup {
 }
 
 /// `status` lists only the current members.
-pub(super) async fn describe(request: &PageRequest, status: &NodeStatus, traffic: &TrafficReport) -> Markup {
+pub(super) async fn describe(
+    request: &PageRequest,
+    status: &NodeStatus,
+    traffic: &TrafficReport,
+) -> Markup {
     let not_yet = |details| verdict("yellow", "Not yet safe to switch off", &details);
     if status.peers.is_empty() {
-        let details = html! { "No other machine has these files. " a href="cell" { "Add a machine" } };
+        let details =
+            html! { "No other machine has these files. " a href="cell" { "Add a machine" } };
         return verdict("gray", "This is the only node", &details);
     }
     if let unsaved @ 1.. = status.volumes.iter().map(|it| it.dirty).sum() {
         let files = format_count(unsaved, "file is", "files are");
         return not_yet(html! { (files) " still being written." });
     }
-    let (online, away): (Vec<_>, Vec<_>) = status.peers.iter().partition(|it| it.state != "unreachable");
-    let heads = status.volumes.iter().flat_map(|it| &it.heads).map(|it| &it.id);
-    let situation = heads.chain(online.iter().map(|it| &it.node)).cloned().collect();
+    let (online, away): (Vec<_>, Vec<_>) = status
+        .peers
+        .iter()
+        .partition(|it| it.state != "unreachable");
+    let heads = status
+        .volumes
+        .iter()
+        .flat_map(|it| &it.heads)
+        .map(|it| &it.id);
+    let situation = heads
+        .chain(online.iter().map(|it| &it.node))
+        .cloned()
+        .collect();
     let gateway = &request.gateway;
-    let report = match gateway.departure.report(gateway.commands.clone(), situation).await {
+    let report = match gateway
+        .departure
+        .report(gateway.commands.clone(), situation)
+        .await
+    {
         Some(Ok(report)) => report,
-        Some(Err(failure)) => return verdict("gray", "Cannot tell whether it is safe to switch off", &sentence(&failure.what)),
-        None => return verdict("gray", "Checking whether it is safe to switch off", &html! { "The other nodes are being asked." }),
+        Some(Err(failure)) => {
+            return verdict(
+                "gray",
+                "Cannot tell whether it is safe to switch off",
+                &sentence(&failure.what),
+            );
+        }
+        None => {
+            return verdict(
+                "gray",
+                "Checking whether it is safe to switch off",
+                &html! { "The other nodes are being asked." },
+            );
+        }
     };
     if !report.lost.is_empty() {
         let more = report.lost.len().saturating_sub(LINES_MAX) as u64 + report.more;

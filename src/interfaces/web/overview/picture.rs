@@ -35,7 +35,10 @@ pub(super) fn draw(status: &NodeStatus) -> Markup {
         (RADIUS_X * angle.cos(), radius_y * angle.sin())
     };
     let edges = peers.iter().enumerate().map(|(index, peer)| {
-        let forwarder = peer.via.last().and_then(|id| peers.iter().position(|it| it.node == *id));
+        let forwarder = peer
+            .via
+            .last()
+            .and_then(|id| peers.iter().position(|it| it.node == *id));
         let class = match peer.path.as_deref() {
             None => "absent",
             Some("forwarded" | "on-demand") => "indirect",
@@ -45,7 +48,10 @@ pub(super) fn draw(status: &NodeStatus) -> Markup {
         // A forwarded path bends, because a straight line may cross this node.
         let bend = if forwarder.is_some() { -80.0 } else { 0.0 };
         let (x1, y1) = (f64::midpoint(x0, x), f64::midpoint(y0, y) + bend);
-        (class, format!("M{x0:.0} {y0:.0}Q{x1:.0} {y1:.0} {x:.0} {y:.0}"))
+        (
+            class,
+            format!("M{x0:.0} {y0:.0}Q{x1:.0} {y1:.0} {x:.0} {y:.0}"),
+        )
     });
     let view = format!("-210 {} 420 {}", -radius_y - 55.0, 2.0 * radius_y + 110.0);
     html! {

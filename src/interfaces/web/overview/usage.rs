@@ -42,7 +42,11 @@ impl UsageHistory {
 
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            jobs::try_round("cannot sample the traffic", self.blocking(|it| Ok(it.sample()))).await;
+            jobs::try_round(
+                "cannot sample the traffic",
+                self.blocking(|it| Ok(it.sample())),
+            )
+            .await;
             tokio::time::sleep(IDLE_INTERVAL).await;
         }
     }
@@ -55,15 +59,26 @@ impl UsageHistory {
             ..UsageSample::default()
         };
         if let Some(peers) = self.members.peers() {
-            for (received, sent) in peers.members().iter().filter_map(|it| peers.traffic_bytes(it.node)) {
+            for (received, sent) in peers
+                .members()
+                .iter()
+                .filter_map(|it| peers.traffic_bytes(it.node))
+            {
                 (new.received, new.sent) = (new.received + received, new.sent + sent);
             }
         }
         let mut samples = lock(&self.samples);
         new.time_ms = clock::now_ms();
         // After the clock was set back, samples lie in the future.
-        samples.retain(|it| new.time_ms.checked_sub(it.time_ms).is_some_and(|age| age <= KEPT_MS));
-        if samples.back().is_none_or(|last| new.time_ms - last.time_ms >= INTERVAL_MIN_MS) {
+        samples.retain(|it| {
+            new.time_ms
+                .checked_sub(it.time_ms)
+                .is_some_and(|age| age <= KEPT_MS)
+        });
+        if samples
+            .back()
+            .is_none_or(|last| new.time_ms - last.time_ms >= INTERVAL_MIN_MS)
+        {
             samples.push_back(new);
         }
         samples.iter().copied().collect()

@@ -1,0 +1,53 @@
+//! Drives the web page in headless Chromium against three mounted nodes. `web/page.test.js` has
+//! the steps; this file builds the cell that they expect.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::harness::{SOON, TestCluster, free_port, program, run, tool, wait_converged};
+
+#[needs::fuse]
+#[test]
+fn page_works_in_a_browser() {
+    let lab = TestCluster::new();
+    let laptop = lab.first("laptop");
+    let ticket = laptop.invite(2);
+    let [desktop, server] = ["desktop", "server"].map(|it| lab.node(it).join(&ticket).start());
+    let nodes = [&laptop, &desktop, &server];
+    for dir in ["docs", "hostile", "many"] {
+        fs::create_dir(laptop.at(dir)).unwrap();
+    }
+    laptop.write(".gitignore", "*.secret\n");
+    laptop.write("private.txt", "outside the token's path\n");
+    laptop.write("docs/plan.md", "# Plan\n\nMeet on Monday.\nBring cake.\n");
+    laptop.write("docs/menu.txt", "soup\n");
+    laptop.write("docs/letter.txt", "Dear Ada\n");
+    laptop.write("docs/keys.secret", "ignored\n");
+    fs::write(laptop.at(OsStr::from_bytes(b"hostile/latin-\xe9")), "not UTF-8").unwrap();
+    for number in 0..210 {
+        laptop.write(&format!("many/{number:03}.txt"), "");
+    }
+    wait_converged(&nodes, "cell", SOON);
+
+    let describe = |node: &&crate::harness::RunningNode| {
+        let paths = serde_json::json!({ "state": node.state(), "dir": node.dir() });
+        (node.name().to_owned(), paths)
+    };
+    let cell = serde_json::json!({
+        "program": program(),
+        "chromium": tool("chromium"),
+        "scratch": lab.dir("scratch"),
+        "sparePort": free_port(),
+        "nodes": serde_json::Map::from_iter(nodes.iter().map(describe)),
+    });
+    // `packaging/setup.sh` links the linter from the directory with the npm packages.
+    let link = fs::read_link(tool("cellfs-biome")).unwrap();
+    let packages = link.ancestors().nth(2).unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/web/page.test.js");
+    let mut node = Command::new(tool("node"));
+    node.arg(script).env("NODE_PATH", packages);
+    println!("{}", run(node.env("CELLFS_TEST_CELL", cell.to_string())));
+}

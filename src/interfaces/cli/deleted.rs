@@ -1,0 +1,126 @@
+//! The command `deleted`, which lists deleted files and ends with the command that restores.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{TextTable, format_time, or_text, print_json, print_line};
+use super::paths::quoted;
+use super::volume_paths::resolve_path;
+use crate::base::path::VolumePath;
+use crate::base::readable::{format_bytes, format_count};
+use crate::control::failure::CommandResult;
+use crate::services::health::commands::StatusCommand;
+use crate::services::history::commands::DeletedFilesCommand;
+use crate::services::history::reports::{DeletedFile, DeletedFiles};
+use crate::services::volumes::reports::MountStatus;
+
+/// The digits of a commit id that are printed.
+const REVISION_DIGITS: usize = 12;
+
+#[derive(Debug, Args)]
+pub(super) struct DeletedArgs {
+    /// Only files that were at or below this path: a path in a mounted folder, or relative to the
+    /// root of --volume
+    path: Option<PathBuf>,
+    /// Only files deleted since this time: 2d, 10min, 2026-11-21
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Maximum number of files
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
+    let mut request = DeletedFilesCommand {
+        volume: args.volume.name()?,
+        below: VolumePath::default(),
+        since: args.since.clone(),
+        limit: args.limit,
+    };
+    if let Some(path) = &args.path {
+        let of = resolve_path(&mut client, path, &args.volume)?;
+        (request.volume, request.below) = (of.volume, of.path);
+    }
+    let deleted = client.call(&request)?;
+    if args.show.json {
+        return print_json(&deleted);
+    }
+    if deleted.files.is_empty() {
+        let place = match request.below.is_root() {
+            true => format!("volume {}", deleted.volume),
+            false => request.below.to_string(),
+        };
+        let since = or_text(args.since.as_ref().map(|_| " in that period"), "");
+        return print_line(format!("No files were deleted from {place}{since}."));
+    }
+    print_table(&deleted)?;
+    let mounts = client.call(&StatusCommand)?.mounts;
+    print_restore_commands(args, &deleted, &mounts)
+}
+
+/// Shortens a commit id. The version of several heads is valid only in full.
+fn shorten(revision: &str) -> &str {
+    let short = revision.get(..REVISION_DIGITS);
+    short.filter(|_| !revision.contains('.')).unwrap_or(revision)
+}
+
+fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
+    let describe = |it: &DeletedFile| match (it.expired, it.purged) {
+        (true, _) => format!("{} (expired)", it.path),
+        (_, true) => format!("{} (purged)", it.path),
+        _ => it.path.to_string(),
+    };
+    TextTable::new(&deleted.files)
+        .column("DELETED", |it| format_time(it.time))
+        .column("BY", |it| if it.name.is_empty() { "unknown" } else { it.name.as_str() })
+        .column("SIZE", |it| or_text(it.size.map(format_bytes), "unknown"))
+        .column("PATH", describe)
+        .column("RESTORE FROM", |it| shorten(&it.revision))
+        .print()?;
+    print_line("")?;
+    if deleted.more {
+        let count = format_count(deleted.files.len() as u64, "file", "files");
+        print_line(format!(
+            "The list stops after {count}. To see others, name a directory or raise --limit."
+        ))?;
+    }
+    Ok(())
+}
+
+fn print_restore_commands(
+    args: &DeletedArgs,
+    deleted: &DeletedFiles,
+    mounts: &[MountStatus],
+) -> CommandResult<()> {
+    let Some(file) = deleted.files.iter().find(|it| !it.expired && !it.purged) else {
+        return print_line("Nothing in this list can be restored: the content is gone.");
+    };
+    let folder = mounts.iter().find(|it| it.volume == deleted.volume);
+    let print_command = |path: &VolumePath, revision: &str| {
+        let mut words = match folder.and_then(|it| VolumePath::new(it.dir.as_os_str().as_bytes()).ok()) {
+            Some(dir) => format!("/{}/{}", dir.for_shell(), path.for_shell()),
+            None => format!("{} --volume {}", path.for_shell(), deleted.volume),
+        };
+        words += &format!(" --at {}", shorten(revision));
+        let state = args.show.state.state.as_deref();
+        if state.is_some_and(|it| std::env::var_os("CELLFS_STATE").is_none_or(|set| set != it)) {
+            words += &format!(" --state {}", quoted(&args.show.state.dir()));
+        }
+        print_line(format!("  cellfs restore {words}"))
+    };
+    if let Some(dir) = &deleted.directory {
+        print_line(format!("To bring back the whole directory {}:", dir.path))?;
+        print_command(&dir.path, &dir.revision)?;
+    }
+    print_line(format!("To bring back {}:", file.path))?;
+    print_command(&file.path, &file.revision)
+}

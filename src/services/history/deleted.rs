@@ -1,0 +1,87 @@
+//! Serves `cellfs deleted`, and `cellfs restore` without a revision.
+//!
+//! Threads: a blocking thread of the runtime.
+
+use super::commands::{DeletedFilesCommand, RestoreCommand};
+use super::reports::{ChangeReport, DeletedDirectory, DeletedFile, DeletedFiles};
+use super::{HistoryService, use_current_name};
+use crate::base::{calendar, clock};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fs::history_tip;
+use crate::model::history::deleted::{DeletionQuery, FileDeletion};
+use crate::model::record::model::FileKind;
+use crate::services::volumes::commands::PathRequest;
+use crate::volume::error::VolumeError;
+
+/// The most bytes of files in a report, which must fit one response.
+const REPORTED_BYTES_MAX: usize = 768 << 10;
+/// More files than this never fit a report.
+const FILES_MAX: u32 = 4096;
+
+/// Returns the start of a time, in milliseconds since 1970.
+fn parse_since(text: &str) -> CommandResult<u64> {
+    let now_ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
+    let (start_ms, _) = calendar::parse(text, now_ms).ok_or_else(|| {
+        CommandError::usage(format!("{text:?} is not a time"))
+            .hint("give an age such as 2d, or a date such as 2026-11-21")
+    })?;
+    Ok(u64::try_from(start_ms).unwrap_or(0))
+}
+
+impl HistoryService {
+    pub(super) fn list_deleted(&self, request: DeletedFilesCommand) -> CommandResult<DeletedFiles> {
+        let volume = self.volumes.require(request.volume)?;
+        let query = DeletionQuery {
+            since_ms: request.since.as_deref().map_or(Ok(0), parse_since)?,
+            below: request.below,
+            limit: request.limit.min(FILES_MAX) as usize,
+        };
+        drop(volume.settled_view(&query.below));
+        let history = self.volumes.history(&volume);
+        let read = || history.deleted_files(&history_tip(&volume.view()), &query);
+        let list = volume.repo().read_across_prunes(read)?;
+        if list.files.iter().any(|it| it.content.0 == FileKind::Large) {
+            self.surveyor.refresh_expired(&volume)?;
+        }
+        let names = self.members.names();
+        let describe = |file: FileDeletion| {
+            let refusal = volume.check_readable(file.content.0, file.content.1).err();
+            let purged = matches!(refusal, Some(VolumeError::Purged));
+            let author = file.author.map(|(node, name)| (node.to_string(), name));
+            let (node, mut name) = author.unwrap_or_default();
+            use_current_name(&mut name, &node, &names);
+            DeletedFile {
+                expired: !purged
+                    && (file.size.is_none() || matches!(refusal, Some(VolumeError::Expired))),
+                purged,
+                path: file.path,
+                size: file.size.filter(|size| !purged || *size > 0),
+                time: file.time,
+                node,
+                name,
+                revision: file.revision,
+            }
+        };
+        let mut files: Vec<_> = list.files.into_iter().map(describe).collect();
+        let (count, mut bytes) = (files.len(), 0);
+        files.retain(|file| {
+            bytes += serde_json::to_vec(file).map_or(0, |json| json.len());
+            bytes <= REPORTED_BYTES_MAX
+        });
+        Ok(DeletedFiles {
+            volume: volume.name().to_string(),
+            more: list.has_more || files.len() < count,
+            files,
+            directory: (list.directory).map(|(path, revision)| DeletedDirectory { path, revision }),
+        })
+    }
+
+    pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {
+        let volume = self.volumes.require(of.volume.clone())?;
+        volume.flush_path(&of.path)?;
+        let history = self.volumes.history(&volume);
+        let find = || history.last_revision(&history_tip(&volume.view()), &of.path);
+        let at = volume.repo().read_across_prunes(find)?;
+        self.restore(&RestoreCommand { of, at })
+    }
+}
