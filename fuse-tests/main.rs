@@ -62,5 +62,6 @@ mod texts;
 mod trouble;
 mod two_nodes;
 mod watching;
+mod web;
 mod whole_cell;
 mod xattr;

@@ -10,7 +10,7 @@ mod batch;
 mod error;
 mod events;
 mod files;
-mod form;
+pub(super) mod form;
 mod hooks;
 mod media_type;
 mod monitoring;
@@ -28,7 +28,9 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
+pub(super) use self::error::status_of;
 use self::error::{ApiError, ApiResult};
+pub(super) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
 use self::query::QueryParameters;
 use self::request::ApiRequest;
 use self::routes::{ApiHandler, RouteSpec};

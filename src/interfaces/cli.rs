@@ -13,6 +13,7 @@ mod atomic_file;
 mod configuration;
 mod conflicts;
 mod copies;
+mod deleted;
 mod doctor;
 mod eval;
 mod export;
@@ -55,6 +56,7 @@ mod version;
 mod volume_paths;
 mod volumes;
 mod watch;
+mod web;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -92,6 +94,8 @@ enum CliCommand {
     Invite(members::InviteArgs),
     /// Say whether everything is up to date, and what needs attention
     Status(status::StatusArgs),
+    /// Open the web page: files, history, conflicts and settings
+    Web(web::WebArgs),
     /// Unmount a folder
     Umount(umount::UmountArgs),
     /// Run a node without a folder
@@ -105,6 +109,8 @@ enum CliCommand {
     /// Show what has changed in a file or directory
     #[command(after_help = help::DIFF_EXAMPLES)]
     Diff(history::DiffArgs),
+    /// List deleted files that can be brought back
+    Deleted(deleted::DeletedArgs),
     /// Bring back a deleted file, or an earlier version
     #[command(after_help = help::RESTORE_EXAMPLES)]
     Restore(history::RestoreArgs),
@@ -169,12 +175,14 @@ impl CliCommand {
             Self::Mount(a) => start::mount(a, process),
             Self::Invite(a) => members::invite(&a),
             Self::Status(a) => status::run(&a),
+            Self::Web(a) => web::run(&a),
             Self::Umount(a) => umount::run(&a),
             Self::Serve(a) => start::serve(&a, process),
             Self::Info(a) => info::run(&a),
             Self::Sync(a) => levels::sync(&a),
             Self::Log(a) => history::log(&a),
             Self::Diff(a) => history::diff(&a),
+            Self::Deleted(a) => deleted::run(&a),
             Self::Restore(a) => history::restore(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
