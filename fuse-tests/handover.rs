@@ -120,7 +120,7 @@ fn every_kind_of_content_moves_on_with_drain_and_leave() {
     let content = MixedContent::write(&lab, &a);
     let b = join(&lab, &a, "b", "share");
     b.cli(&["drain", "a"]);
-    assert_names(&a.cli(&["status"]), &["cellfs drain a --cancel"]);
+    assert_names(&a.cli(&["status"]), &["cellfs node drain a --cancel"]);
     let a = a.stop();
     let c = join(&lab, &b, "c", "share");
     b.cli(&["leave"]);

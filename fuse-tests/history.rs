@@ -184,7 +184,8 @@ fn diff_compares_two_revisions() {
     for (from, output) in [
         ("2001-01-01", "nothing was written before"),
         ("2999-01-01T00:00", "is in the future"),
-        ("yesterday", "not a time, commit, branch or tag"),
+        ("yesterday", "nothing was written before"),
+        ("someday", "not a time, commit, branch or tag"),
         ("ffffffffffff", "not a time, commit, branch or tag"),
     ] {
         let (code, told) = expect_failure(&a, &["diff", from, "main", path]);

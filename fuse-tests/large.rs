@@ -83,8 +83,14 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     let mut bytes = fresh_noise(rounds("CELLFS_TEST_SAME_MIB", 24).max(24) * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
-    wait_for_bytes(b, "large", &bytes);
+    // Do not read yet: a read moves a chunk to the front, and may get it twice if it was on its way.
+    wait_until(
+        LONG,
+        || downloaded_bytes(b) >= len,
+        || "the file".to_owned(),
+    );
     wait_for_downloads(b);
+    wait_for_bytes(b, "large", &bytes);
     let once = downloaded_bytes(b);
     assert!((len..len + len / 100).contains(&once), "{once} of {len}");
     // A change in the middle.

@@ -61,6 +61,7 @@ mod system;
 mod texts;
 mod trouble;
 mod two_nodes;
+mod volumes;
 mod watching;
 mod web;
 mod whole_cell;

@@ -36,7 +36,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
     };
     wait_until(SOON, is_reported, || full.cli(&["status"]));
     let row = format!(" MiB  {}", env!("CARGO_PKG_VERSION"));
-    assert!(full.cli(&["status"]).contains(&row));
+    assert!(full.cli(&["status", "--verbose"]).contains(&row));
 
     let filler = disk.join("filler");
     fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk is smaller");

@@ -122,7 +122,7 @@ fn a_replaced_secret_admits_nobody_and_the_members_stay() {
     wait_connected(&first, 2);
     stolen.stop();
     let forgotten = first.try_cli(&["forget", "stolen"]);
-    assert!(String::from_utf8_lossy(&forgotten.stderr).contains("cellfs secret replace"));
+    assert!(String::from_utf8_lossy(&forgotten.stderr).contains("cellfs node secret replace"));
     let kept = kept.stop();
     let new = first.cli(&["secret", "replace"]);
 

@@ -48,7 +48,7 @@ fn transfers_go_on_after_pauses_and_kills() {
     let health = b.try_cli(&["status", "--check"]);
     assert!(
         health.status.code() == Some(6)
-            && String::from_utf8_lossy(&health.stdout).contains("cellfs resume"),
+            && String::from_utf8_lossy(&health.stdout).contains("cellfs node resume"),
         "{health:?}"
     );
     assert!(!b.at("1.jpg").exists());

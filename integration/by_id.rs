@@ -30,7 +30,7 @@ fn add(node: &RunningNode, path: &Path) -> String {
     node.cli(&["add", text(path)])
 }
 
-/// Asserts that `cellfs get` returns `bytes` for `id`.
+/// Asserts that `cellfs object get` returns `bytes` for `id`.
 fn assert_get(lab: &TestCluster, node: &RunningNode, id: &str, bytes: &[u8]) {
     let dir = lab.dir("got");
     let out = dir.join("out");
@@ -289,8 +289,8 @@ fn errors_are_reported_and_existing_files_are_preserved() {
         "no volume other",
     );
     fails(&["add", text(&lab.path("not"))], 1, "No such file");
-    fails(&["add", text(&dir)], 2, "cellfs import");
-    fails(&["import", text(&hello)], 2, "cellfs add");
+    fails(&["add", text(&dir)], 2, "cellfs object import");
+    fails(&["import", text(&hello)], 2, "cellfs object add");
     assert_eq!(count(&dir), 1);
     node.cli(&["get", HELLO, text(&out), "--force"]);
     assert_eq!(fs::read(&out).expect("there"), b"hello world\n");

@@ -136,7 +136,7 @@ fn mount_daemonizes_and_prints_connection_details() {
     for key in ["node", "branch", "seq", "id", "content"] {
         assert!(volume["heads"][0].get(key).is_some(), "{key}");
     }
-    assert!(home.ok(&["status"]).contains("VOLUME  VIEW"));
+    assert!(home.ok(&["status", "--verbose"]).contains("VOLUME  VIEW"));
     assert!(home.state.join("log").exists());
 }
 
@@ -426,10 +426,11 @@ fn flag_overrides_environment_overrides_file() {
 #[test]
 fn help_version_and_closed_stdout_work() {
     let home = CliFixture::new();
-    let help = home.ok(&["--help"]);
+    assert!(home.ok(&["--help"]).contains("exit-codes"));
+    let codes = home.ok(&["exit-codes"]);
     assert!(
-        help.contains("4   no node runs on this state directory"),
-        "{help}"
+        codes.contains("4   no node runs on this state directory"),
+        "{codes}"
     );
     assert!(home.ok(&["version"]).starts_with("cellfs 0."));
     for what in ["control protocol ", "peer protocol ", "disk formats: "] {

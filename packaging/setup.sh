@@ -14,7 +14,7 @@ cd "$(dirname "$0")/.."
 
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
     acl make binutils tar stress-ng git-lfs python3-venv shellcheck openssh-client sshfs rclone restic
-    tinyproxy-bin miniupnpd-nftables)
+    tinyproxy-bin miniupnpd-nftables chromium)
 
 # Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
 promtool_alone() (
@@ -62,6 +62,19 @@ sshd_without_service() {
     packages openssh-server
 }
 
+# The browser test of the web page, and the checkers for its script.
+web_tools() {
+    local tools=${CARGO_HOME:-$HOME/.cargo} wanted=fuse-tests/web/package.json
+    programs node:nodejs npm:npm
+    if cmp -s "$wanted" "$tools/cellfs-web/installed.json"; then return; fi
+    say "npm packages: installing them in $tools/cellfs-web"
+    install -D -m 644 "$wanted" "$tools/cellfs-web/package.json"
+    npm install --prefix "$tools/cellfs-web" --no-audit --no-fund --ignore-scripts --loglevel error
+    mkdir -p "$tools/bin"
+    ln -sfn "$tools/cellfs-web/node_modules/.bin/biome" "$tools/bin/cellfs-biome"
+    cp "$wanted" "$tools/cellfs-web/installed.json"
+}
+
 if [ "${1-}" = --for-tests ]; then
     build_tools
     if has_apt; then
@@ -75,6 +88,7 @@ if [ "${1-}" = --for-tests ]; then
     [ -x /usr/sbin/sshd ] || sshd_without_service
     rust
     gitea_from_conda
+    web_tools
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do
         if ! command -v "${tool%@*}" >/dev/null; then
             say "$tool: building it for $(id -un)"

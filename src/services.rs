@@ -26,5 +26,6 @@ pub(crate) mod settings;
 #[cfg(test)]
 mod test_kit;
 pub mod tokens;
+pub mod volume_removal;
 pub mod volumes;
 pub(crate) mod wiring;

@@ -21,7 +21,7 @@ fn a_revocation_reaches_every_node_and_is_final() {
     assert!(!old.contains(char::is_whitespace), "{old}");
     assert_refused(
         &a.try_cli(&["token", "create", "ci"]),
-        "cellfs token revoke ci",
+        "cellfs token remove ci",
     );
     for wrong in [
         &["a b"][..],

@@ -65,7 +65,7 @@ fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
     let a = days_later(a.stop(), 100);
     let report = gc(&a);
     let why = report.blocked.expect("a reason");
-    assert!(why.contains(&format!("cellfs forget {name}")), "{why}");
+    assert!(why.contains(&format!("cellfs node forget {name}")), "{why}");
     assert_eq!((report.freed.versions, kept(&a, "absent-member")), (0, 1));
     let a = days_later(a.stop(), FIVE_YEARS);
     assert!(gc(&a).blocked.expect("a reason").contains("clock"));
@@ -124,7 +124,10 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
         nodes.all(|it| it.state == "done")
     };
     b.try_cli(&purge);
-    let is_told = || a.cli(&["status"]).contains("cellfs purge on this node");
+    let is_told = || {
+        a.cli(&["status"])
+            .contains("cellfs volume purge on this node")
+    };
     wait_until(SOON, is_told, || a.cli(&["status"]));
     assert!(!is_done(&a) && stores(&a, "old password"));
     a.cli(&purge);

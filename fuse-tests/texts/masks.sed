@@ -9,3 +9,6 @@ s/[0-9.]+ [GT]iB/SPACE/g
 s/[0-9]+ ms/N ms/g
 s/seen [0-9]+ (s|min) ago/seen N s ago/
 s/ {2,}/  /g
+s/process [0-9]+/process N/
+s/(takes|took) [0-9.]+ [KM]?i?B here/\1 SIZE here/
+s/; if the container has just started.*//

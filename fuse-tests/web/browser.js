@@ -16,7 +16,7 @@ const { chromium } = require("playwright-core");
  */
 const cell = JSON.parse(process.env.CELLFS_TEST_CELL ?? "");
 /** This limit only ends a hang. */
-const SOON = Number(process.env.CELLFS_TEST_PATIENCE_MS ?? 90_000);
+const SOON = 90_000;
 const DESKTOP = { width: 1280, height: 800 };
 const PHONE = { width: 375, height: 740 };
 

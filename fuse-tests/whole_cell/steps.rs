@@ -62,6 +62,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("copies", "health", &[Running], copies::check_health),
     kind("volumes", "restrict", &[Running, Member], copies::restrict),
     kind("volumes", "put-restricted", &[Running, SIZE], copies::put_restricted),
+    kind("volumes", "remove-volume", &[Running, SIZE], copies::remove_volume),
     kind("retention", "policy", &[Running, POLICY], retention::set_policy),
     kind("retention", "gc", &[Running], retention::collect),
     kind("retention", "pass-month", &[], retention::pass_month),

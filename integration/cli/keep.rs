@@ -12,7 +12,7 @@ fn placement_commands_print_text_and_json() {
     for part in [
         "media/film  19.1 MiB",
         "a (4.8 MiB of 19.1 MiB, not kept), b (all)",
-        "and 2 files more",
+        "and 2 more",
         "unreachable: c",
     ] {
         assert!(told.contains(part), "{told}");
@@ -37,11 +37,11 @@ fn placement_commands_print_text_and_json() {
         result.out
     );
     assert!(
-        result.err.contains("1 of 1 files stay for now"),
+        result.err.contains("1 file stays on this node for now"),
         "{}",
         result.err
     );
-    assert!(result.err.contains("cellfs pin"), "{}", result.err);
+    assert!(result.err.contains("cellfs copies pin"), "{}", result.err);
     assert!(
         home.ok(&["scrub"])
             .contains("cell    3.7 GiB  2.0      2 chunks, which")

@@ -45,7 +45,7 @@ fn add_and_get_stream_content() {
     assert_eq!((&told["length"], &told["v"]), (&300.into(), &1.into()));
     let told = home.ok(&["object", "stat", ABC]);
     assert!(
-        told.contains("3, 1 of them here") && told.contains("100 of 300 bytes"),
+        told.contains("3, 1 of them here") && told.contains("100 B of 300 B"),
         "{told}"
     );
 }

@@ -57,8 +57,9 @@ fn run_matrix(running: &[CurlClient], round: &str) {
                     reply.text()
                 );
             } else {
-                let expected =
-                    format!("durable on {confirmed} of 3; it stays and goes on spreading");
+                let expected = format!(
+                    "durable on {confirmed} of 3 nodes; the change stays and goes on spreading"
+                );
                 let body = reply.expect(504).json();
                 assert!(
                     body["error"] == expected && body["hint"].to_string().contains("n3"),

@@ -100,8 +100,8 @@ fn a_partition_shows_in_events_health_and_metrics() {
     n2.cli(&["leave"]);
     n1.cli(&["forget", "n3"]);
     let reason = |name| members.wait_for_event(name)["reason"].to_string();
-    assert!(reason("member-left n2").contains("cellfs leave"));
-    assert!(reason("member-left n3").contains("cellfs forget"));
+    assert!(reason("member-left n2").contains("cellfs node leave"));
+    assert!(reason("member-left n3").contains("cellfs node forget"));
     let is_of_n3 = |event: &Value| event["name"] == "n3" && !summary(event).starts_with("disk");
     let story = members.events().into_iter().filter(is_of_n3);
     let story: Vec<_> = story

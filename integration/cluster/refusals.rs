@@ -181,7 +181,7 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     let targets = format!("{},{ticket}", second.status().listen);
     let fourth = net.node(&lab, 4).join(&targets).start();
     net.heal();
-    let advice = format!("cellfs forget {}", &fourth.id[..10]);
+    let advice = format!("cellfs node forget {}", &fourth.id[..10]);
     for node in [&first, &second, &third] {
         wait_until(
             SOON,

@@ -103,7 +103,10 @@ fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
     thin.cli(&["pin", "pinned"]);
     assert_eq!(replicas("pinned", 6 << 20), "3/3");
     a.write("by-folder", fresh_noise(7 << 20));
-    assert_eq!(a.cli(&["sync", "--timeout", "60s"]), "durable on 2 of 2");
+    assert_eq!(
+        a.cli(&["sync", "--timeout", "60s"]),
+        "durable on 2 of 2 nodes"
+    );
     drop(a.kill());
     for (node, name) in [(&b, "large"), (&b, "by-folder"), (&thin, "pinned")] {
         let file = where_file(node, name);
@@ -147,11 +150,12 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
         assert_eq!(report["lacking"][0]["name"], "b");
         let messages = String::from_utf8_lossy(&failed.stderr);
         assert!(
-            messages.contains("waiting for 2") && messages.contains("durable on 1 of 2; it stays"),
+            messages.contains("waiting for 2")
+                && messages.contains("durable on 1 of 2 nodes; the change stays"),
             "{messages}"
         );
         assert_eq!(a.try_cli(&["sync", "--on", "3"]).status.code(), Some(2));
-        assert_eq!(a.cli(&["sync", "--on", "1"]), "durable on 1 of 2");
+        assert_eq!(a.cli(&["sync", "--on", "1"]), "durable on 1 of 2 nodes");
         assert_eq!(waiting.join().expect("no panic"), Err(Some(libc::EIO)));
     });
     let b = b.start();

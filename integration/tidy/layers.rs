@@ -79,6 +79,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::leaders", ANY_EARLIER),
     layer("services::files", ANY_EARLIER),
     layer("services::mirrors", ANY_EARLIER),
+    layer("services::volume_removal", ANY_EARLIER),
     layer("services::retention", ANY_EARLIER),
     layer("services::handover", ANY_EARLIER),
     layer("services::history", ANY_EARLIER),

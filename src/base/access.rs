@@ -31,7 +31,7 @@ pub struct AccessGrant {
     pub volume: Option<VolumeName>,
     /// The file or directory that the token is confined to. The root confines nothing.
     pub path: VolumePath,
-    /// Whether the token comes from `cellfs token create` rather than from `cellfs url`.
+    /// Whether the token comes from `cellfs token create` rather than from `cellfs volume url`.
     pub is_named: bool,
     /// Whether this node is a read-only member, which lowers the rights of every token to reading.
     pub is_node_read_only: bool,
@@ -102,7 +102,7 @@ impl AccessGrant {
         } else if self.is_named {
             "`cellfs token create NAME --rights write` prints a token that may write"
         } else {
-            "`cellfs url --write` prints a URL that may write"
+            "`cellfs volume url --write` prints a URL that may write"
         }
     }
 

@@ -1,7 +1,7 @@
 //! The shared secret with which nodes become members without a ticket.
 //!
 //! A secret that a person has chosen gives the cell its identity. A secret from
-//! `cellfs secret replace` names the cell, because the identity cannot change. Pure.
+//! `cellfs node secret replace` names the cell, because the identity cannot change. Pure.
 
 use std::num::NonZeroU32;
 
@@ -50,7 +50,8 @@ impl CellSecret {
             return Err("a secret is one line of UTF-8 text");
         }
         if text.to_ascii_lowercase().contains(ISSUED_PREFIX) {
-            let damaged = "the secret is damaged; copy all that `cellfs secret replace` printed";
+            let damaged =
+                "the secret is damaged; copy all that `cellfs node secret replace` printed";
             return Self::parse_issued(text).ok_or(damaged);
         }
         let distinct: std::collections::BTreeSet<char> = text.chars().collect();

@@ -27,9 +27,9 @@ pub fn parse_rate_limit(text: &str) -> Result<Option<u64>, &'static str> {
         return Ok(None);
     }
     match size::parse(text.trim().trim_end_matches("/s"))? {
-        ..RATE_MIN => {
-            Err("a rate is none, or at least 8K per second; to stop all traffic, use cellfs pause")
-        }
+        ..RATE_MIN => Err(
+            "a rate is none, or at least 8K per second; to stop all traffic, use cellfs node pause",
+        ),
         bytes => Ok(Some(bytes)),
     }
 }

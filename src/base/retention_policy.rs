@@ -72,7 +72,7 @@ impl RetentionPolicy {
     }
 }
 
-/// Formats the policy as the flags of `cellfs retention`.
+/// Formats the policy as the flags of `cellfs volume retention`.
 impl fmt::Display for RetentionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut flags = Vec::new();

@@ -131,7 +131,7 @@ pub(super) fn decode_answer<T: DeserializeOwned>(line: &[u8]) -> CommandResult<T
     match line.error {
         Some(failure) if failure.what.contains(UNKNOWN_COMMAND) => {
             let failure = CommandError::usage("the running node is too old for this command");
-            Err(failure.hint("upgrade it to this program: cellfs restart"))
+            Err(failure.hint("upgrade it to this program: cellfs node restart"))
         }
         Some(failure) => Err(failure),
         None => serde_json::from_value(line.ok.unwrap_or_default()).map_err(|e| {

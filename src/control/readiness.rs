@@ -162,24 +162,24 @@ impl ReadinessReporter {
             if normalize_code(yes) == normalize_code(code) {
                 self.note(format!(
                     "pairing code {code}, as given by --yes: let this node in with \
-                     `cellfs admit {code}` on a node of the cell"
+                     `cellfs node admit {code}` on a node of the cell"
                 ));
                 return Ok(());
             }
             return Err(CommandError::refused(format!(
                 "the pairing code is {code}, not {yes} as --yes says"
             ))
-            .hint("compare it with what `cellfs members` shows on a node of the cell"));
+            .hint("compare it with what `cellfs node list` shows on a node of the cell"));
         }
         match self.starter.confirm_code(code) {
             Some(true) => Ok(()),
             Some(false) => Err(CommandError::refused("the pairing code was not confirmed")
-                .hint("compare it with what `cellfs members` shows on a node of the cell, then mount again")),
+                .hint("compare it with what `cellfs node list` shows on a node of the cell, then mount again")),
             None => Err(CommandError::refused(format!(
                 "pairing code {code} was not confirmed: there is no terminal to ask on"
             ))
             .hint(format!(
-                "when `cellfs members` on a node of the cell shows the same code, mount again with: --yes {code}"
+                "when `cellfs node list` on a node of the cell shows the same code, mount again with: --yes {code}"
             ))),
         }
     }

@@ -1,4 +1,4 @@
-//! Lets a process detect that `cellfs restart` started the process through `exec`.
+//! Lets a process detect that `cellfs node restart` started the process through `exec`.
 
 /// The environment variable marking a restart. Holds the process id, so child processes ignore the
 /// variable.

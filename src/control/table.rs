@@ -19,6 +19,7 @@ use super::byte_stream::{self, ByteStream, ControlFrameReader};
 use super::command::{Command, WithDownload, WithProgress, WithUpload};
 use super::failure::{CommandError, CommandResult};
 use super::lines::{self, ProgressUpdate};
+use crate::base::id::VolumeName;
 use crate::base::jobs;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,15 +39,39 @@ type UploadHandler<S, C, A> = fn(Arc<S>, C, &mut dyn ByteStream) -> BoxFuture<'_
 
 /// The commands that a node serves. Adding a name for the second time panics.
 #[derive(Default)]
-pub struct CommandTable(BTreeMap<&'static str, ErasedHandler>);
+pub struct CommandTable {
+    handlers: BTreeMap<&'static str, ErasedHandler>,
+    volume_id: Option<Box<dyn Fn(VolumeName) -> VolumeName + Send + Sync>>,
+}
 
 impl fmt::Debug for CommandTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
+        f.debug_set().entries(self.handlers.keys()).finish()
     }
 }
 
 impl CommandTable {
+    /// Makes every field `volume` of a request reach its handler as the id of the volume that it names.
+    pub fn resolve_volumes_with(
+        &mut self,
+        id_of: impl Fn(VolumeName) -> VolumeName + Send + Sync + 'static,
+    ) {
+        self.volume_id = Some(Box::new(id_of));
+    }
+
+    fn resolve_volumes(&self, fields: &mut Value) {
+        let (Some(id_of), Value::Object(fields)) = (&self.volume_id, fields) else {
+            return;
+        };
+        for (key, value) in fields {
+            let name = value.as_str().filter(|_| key == "volume");
+            match name.and_then(|it| it.parse().ok()) {
+                Some(name) => *value = id_of(name).as_str().into(),
+                None => self.resolve_volumes(value),
+            }
+        }
+    }
+
     /// Serves `C` with an async function.
     pub fn add<S, C, F, H>(&mut self, service: &Arc<S>, handler: H)
     where
@@ -167,7 +192,7 @@ impl CommandTable {
                 Err(failure) => Box::pin(send_answer::<()>(connection, Err(failure))),
             },
         );
-        let is_new = self.0.insert(C::NAME, handler).is_none();
+        let is_new = self.handlers.insert(C::NAME, handler).is_none();
         assert!(is_new, "the command `{}` is registered twice", C::NAME);
     }
 
@@ -193,8 +218,11 @@ impl CommandTable {
     /// Runs the command of a request line, and answers it.
     pub(super) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
         let failure = match lines::split_request(line) {
-            Ok((name, fields)) => match self.0.get(name.as_str()) {
-                Some(handler) => return handler(fields, to).await,
+            Ok((name, mut fields)) => match self.handlers.get(name.as_str()) {
+                Some(handler) => {
+                    self.resolve_volumes(&mut fields);
+                    return handler(fields, to).await;
+                }
                 None => lines::unknown_command(&name),
             },
             Err(failure) => failure,

@@ -1,4 +1,4 @@
-//! `cellfs export`: writes a volume as plain files, from the state directory alone.
+//! `cellfs volume export`: writes a volume as plain files, from the state directory alone.
 //!
 //! The export runs in the command's process, with or without a node. `plan` lists the entries,
 //! `content` reads their bytes, and `target` creates them. A running node only commits its
@@ -122,7 +122,7 @@ pub fn export(
         None
     });
     let named = options.volume.as_ref();
-    let name = named.or_else(|| node.as_ref().map(|node| &node.volume));
+    let name = node.as_ref().map(|node| &node.volume).or(named);
     let name = choose_volume(name, &volumes)?;
     if named.is_none() && volumes.len() > 1 {
         let others = volumes.iter().filter(|it| **it != name);

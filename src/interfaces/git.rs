@@ -84,6 +84,11 @@ pub trait GitHost: Send + Sync + 'static {
     /// Returns the permissions of `token`. Must compare in constant time or by hash.
     fn access(&self, token: &str) -> Option<AccessGrant>;
 
+    /// Returns the id of the volume that a client has named. All other methods take ids.
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        name
+    }
+
     /// Returns the path of the volume's repository, as set up by [`git_setup::create`]. With
     /// `create`, creates a missing volume. Peers need not learn of the volume before the first push.
     async fn repo(&self, volume: &VolumeName, create: bool) -> GitResult<PathBuf>;

@@ -125,6 +125,11 @@ pub trait LfsHost: Send + Sync + 'static {
     /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
     fn access(&self, token: &str) -> Option<AccessGrant>;
 
+    /// Returns the id of the volume that a client has named. All other methods take ids.
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        name
+    }
+
     /// Returns the gateway's private directory for a volume, on the same file system as the
     /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
     async fn dir(&self, volume: &VolumeName, create: bool) -> LfsResult<PathBuf>;

@@ -42,9 +42,7 @@ impl NodeInner {
     }
 
     async fn attach(self: Arc<Self>, command: AttachCommand) -> CommandResult<ReadyInfo> {
-        let volume = command
-            .volume
-            .unwrap_or_else(|| self.options.volume.clone());
+        let volume = command.volume.unwrap_or_else(|| self.volumes.default_id());
         let (dir, name) = (command.dir.clone(), volume.clone());
         let mut options = command.options;
         options.read_only |= command.read_only;

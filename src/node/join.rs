@@ -64,7 +64,7 @@ pub(super) async fn load_or_join_cell(
             let state = options.state.display();
             let what = format!("the secret is for another cell than the one in {state}");
             return Err(CommandError::usage(what).hint(format!(
-                "only `cellfs secret replace` changes the secret of a cell. To move this node and its \
+                "only `cellfs node secret replace` changes the secret of a cell. To move this node and its \
                  files to the other cell, remove {state}/cell"
             )));
         }
@@ -91,7 +91,7 @@ pub(super) async fn load_or_join_cell(
             return Ok((cell, MembershipOrigin::Joined));
         }
         Err(PeersError::NoCell) if options.join.is_empty() && secret.is_some() => {
-            let what = "a secret of `cellfs secret replace` needs a running member";
+            let what = "a secret of `cellfs node secret replace` needs a running member";
             return Err(CommandError::usage(what).hint("name one with --join HOST"));
         }
         Err(PeersError::NoCell) if options.join.is_empty() => {

@@ -200,7 +200,7 @@ fn check_state_files(
     let what = format!("{name} cannot take over: it is too old to read {files}");
     Err(CommandError::failed(what).hint(format!(
         "while no other node drops a copy or leaves, stop this node, remove {files}, start the \
-         older version, and repeat each `cellfs pin` and `cellfs drop`; programs lose their open \
+         older version, and repeat each `cellfs copies pin` and `cellfs copies drop`; programs lose their open \
          files: cellfs umount --all"
     )))
 }

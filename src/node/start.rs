@@ -30,7 +30,7 @@ use crate::services::wiring::{ServiceInputs, Services};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-/// If no head is announced within this time, the cell is assumed to be empty.
+/// If no head is announced within this time, the volume is taken for empty although no member has said so.
 const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for notifying peers of a restart.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -163,7 +163,7 @@ impl HttpPort {
 async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> CommandResult<()> {
     match node.members.reconnect(&node.options.join).await {
         Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
-        // After `cellfs restart` programs are using the folders, so the node must keep running.
+        // After `cellfs node restart` programs are using the folders, so the node must keep running.
         Err(failure) if crate::control::restart::takes_over() => readiness.note(failure.what),
         Err(failure) => return Err(failure),
     }
@@ -191,7 +191,11 @@ async fn start_services(
     {
         readiness.note(format!("old versions are kept forever: {}", failure.what));
     }
-    open_all(node, &volume).await?;
+    if origin == MembershipOrigin::Joined && volume.as_str() != crate::base::config::VOLUME {
+        // Only the settings tell that a name is a volume's new one, or that of a removed volume.
+        node.settings.await_arrival(FIRST_SYNC_TIMEOUT).await;
+    }
+    let volume = open_all(node).await?;
     // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
         n.take_over_mounts();
@@ -227,7 +231,7 @@ async fn start_services(
     let web = WebGateway::start(api, node, command_table(node));
     let table = web.commands.clone();
     node.start_volume_jobs();
-    // After `cellfs restart` the node has missed nothing, and programs are using the folders.
+    // After `cellfs node restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
     if was_off && node.options.join.is_empty() {
         node.retention.tracker.catch_up_on_purges(readiness).await;
@@ -275,6 +279,8 @@ async fn start_services(
         node.blocking(move |n| n.mount(&dir, &v, n.options.mount))
             .await?;
     }
+    let (name, listen) = (&node.options.name, node.options.listen);
+    tracing::info!(name, %listen, version = env!("CARGO_PKG_VERSION"), "the node has started");
     readiness.ready(node.ready_info(dir, &volume).await);
     Ok(())
 }
@@ -316,11 +322,11 @@ async fn restart_if_requested(
     Err(restart::exec_successor(&next, &node.options.started_in))
 }
 
-/// Opens the volumes on disk and the volume to mount.
-async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<()> {
+/// Opens the volumes on disk and the volume to mount. Returns the id of the latter.
+async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
     let dir = node.volumes.dir();
     crate::base::durable::create_dirs(&dir)?;
-    let mut names = vec![volume.clone()];
+    let mut names = vec![node.volumes.default_id()];
     for e in std::fs::read_dir(&dir)? {
         let name = e?.file_name();
         if let Some(n) = name.to_str().and_then(|n| n.parse::<VolumeName>().ok()) {
@@ -333,12 +339,12 @@ async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<(
             tracing::error!("{}", failure.what);
         }
     }
-    Ok(())
+    Ok(node.volumes.default_id())
 }
 
 /// Waits for the initial sync, so the folder is not empty when mounted.
 async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &ReadinessReporter) {
-    let began = Instant::now();
+    let (began, mut has_asked) = (Instant::now(), false);
     while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.stop.is_cancelled() {
         let shown = node
             .volumes
@@ -347,6 +353,12 @@ async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Read
         let behind = node.replication.behind(volume);
         if behind == 0 && (shown || began.elapsed() > FIRST_HEAD_TIMEOUT) {
             return;
+        }
+        if behind == 0 && !has_asked && node.members.has_connected_peers() {
+            has_asked = true;
+            if node.levels.is_empty_everywhere(volume).await {
+                return;
+            }
         }
         let fetch = node.replication.fetches().get(volume).cloned();
         readiness.sync(fetch.map(|f| f.progress()).unwrap_or_default());

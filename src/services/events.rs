@@ -17,6 +17,7 @@ mod segment;
 mod sightings;
 #[cfg(test)]
 mod tests;
+mod tracing_lines;
 pub mod tracker;
 pub(crate) mod versions;
 
@@ -62,7 +63,7 @@ const WATCHERS_MAX: usize = crate::control::CONNECTIONS_MAX / 2;
 /// Readers that compute paths at the same time.
 const RENDERERS_MAX: usize = 2;
 
-/// The keys that make up the state in a member event, beside the entries of `cellfs kv`.
+/// The keys that make up the state in a member event, beside the entries of `cellfs gossip kv`.
 const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
 
 /// Logs what happens in the cell, and serves the readers of the log.
@@ -259,6 +260,9 @@ impl EventService {
             }
         }
         let appended = log.append(clock::now_ms() / 1000, &entries);
+        if appended.is_ok() {
+            tracing_lines::trace_entries(self, &entries);
+        }
         if !entries.is_empty() {
             *lock(&self.state.next_read) = now + READ_PAUSE;
         }

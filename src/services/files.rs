@@ -116,6 +116,16 @@ impl Files {
         }
     }
 
+    /// Returns the id of the volume that a client has named. All other methods take ids.
+    pub(crate) fn volume_id(&self, name: VolumeName) -> VolumeName {
+        self.backend.volume_id(name)
+    }
+
+    /// Returns the name that clients know a volume by.
+    pub(crate) fn volume_name(&self, id: &VolumeName) -> VolumeName {
+        self.backend.volume_name(id)
+    }
+
     /// Lists the volumes on this node that the credentials cover, at least in part.
     pub(crate) fn list_volumes(
         &self,

@@ -135,7 +135,7 @@ impl HealthService {
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
         if let count @ 1.. = self.placement.count_overdue() {
             let message = format!(
-                "large files and objects with fewer copies than their number: {count}; see: cellfs layout"
+                "large files and objects with fewer copies than their number: {count}; see: cellfs copies"
             );
             reasons.push(reason(Yellow, "copy-missing", message));
         }
@@ -188,7 +188,7 @@ impl HealthService {
             let disk = states.get(&member.node).and_then(gossiped_disk);
             if member.state == MemberState::Unreachable {
                 let message = format!(
-                    "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs forget {id}"
+                    "member {name} is unreachable, and catches up when it returns; only if it never will: cellfs node forget {id}"
                 );
                 reasons.push(reason(Yellow, "member-unreachable", message));
             } else if let Some(disk) = disk.filter(|disk| disk.is_low) {

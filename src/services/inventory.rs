@@ -157,6 +157,12 @@ impl InventoryState {
         indexes.entry(volume.clone()).or_default().clone()
     }
 
+    /// Frees what is known of a removed volume.
+    pub(crate) fn forget(&self, volume: &VolumeName) {
+        lock(&self.indexes).remove(volume);
+        lock(&self.files).remove(volume);
+    }
+
     /// Returns the manifest heads of the view's large files. Reads only what has changed.
     pub(crate) fn current_files(&self, volume: &Volume) -> VolumeResult<Vec<(FileId, Oid)>> {
         let mut lists = lock(&self.files);

@@ -105,6 +105,15 @@ impl LeaderService {
         !is_behind
     }
 
+    /// Fails once this node has begun to stop. Must follow the questions on which an answer rests: a node that
+    /// stops loses its links, and would take the lack of answers for a lack of news.
+    pub(crate) fn check_in_office(&self) -> Result<(), LeadError> {
+        match lock(&self.state).is_stepping_down {
+            true => Err(LeadError::SteppingDown),
+            false => Ok(()),
+        }
+    }
+
     /// Waits until the view has the newest version of a path that any reachable host has.
     pub(crate) async fn catch_up(
         self: &Arc<Self>,
@@ -119,7 +128,7 @@ impl LeaderService {
                         .await
                         .map_err(LeadError::Failed)?
                 {
-                    return Ok(());
+                    return self.check_in_office();
                 }
                 self.pause(volume).await;
             }
@@ -424,5 +433,23 @@ impl LeaderService {
                 .map(confirm),
         )
         .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::test_kit::TestServices;
+
+    #[tokio::test]
+    async fn a_node_that_stops_answers_no_read_as_the_leader() {
+        let services = TestServices::new().await;
+        let (leaders, volume) = (&services.leaders, &services.options.volume);
+        let read = || leaders.catch_up((volume, VolumePath::ROOT), WAIT_MIN);
+        assert!(read().await.is_ok());
+        leaders.step_down().await;
+        assert!(matches!(read().await, Err(LeadError::SteppingDown)));
+        leaders.resume();
+        assert!(read().await.is_ok());
     }
 }

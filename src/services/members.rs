@@ -243,11 +243,12 @@ pub(crate) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> 
     match hits.as_slice() {
         [one] => Ok(*one),
         [] => {
-            Err(CommandError::failed(format!("no member is called {text}")).hint("cellfs members"))
+            Err(CommandError::failed(format!("no member is called {text}"))
+                .hint("cellfs node list"))
         }
         _ => Err(
             CommandError::failed(format!("several members match {text}"))
-                .hint("give more of the node's id: cellfs members"),
+                .hint("give more of the node's id: cellfs node list"),
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! `cellfs send` and `cellfs receive`: tagged broadcasts between the members of a cell.
+//! `cellfs gossip send` and `cellfs gossip receive`: tagged broadcasts between the members of a cell.
 //!
 //! The author sends a message to each member over the link, again and again until the member
 //! confirms or the time is up. If a live member has no link to the author, the message and that

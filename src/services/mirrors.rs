@@ -173,8 +173,11 @@ fn random_hex() -> CommandResult<String> {
 impl MirrorService {
     /// Returns the id and the secret of each mirror that a volume pulls from.
     pub(crate) fn webhook_secrets(&self, volume: &VolumeName) -> Vec<(String, SecretText)> {
-        let mirrors = self.configured_mirrors().into_iter();
-        let pulled = mirrors.filter(|it| it.setting.pull && it.setting.volume == *volume);
+        let (mirrors, id) = (
+            self.configured_mirrors().into_iter(),
+            self.volumes.id_of(volume.clone()),
+        );
+        let pulled = mirrors.filter(|it| it.setting.pull && it.setting.volume == id);
         pulled.map(|it| (it.id, it.setting.secret)).collect()
     }
 

@@ -113,7 +113,9 @@ impl ObjectService {
         if entry.is_some_and(|entry| entry.fate == ObjectFate::Deleted) {
             let id = Cid::File(sha256.0);
             let what = format!("{id} was deleted from volume {}", volume.name());
-            return Err(CommandError::failed(what).hint("store the content again: cellfs add FILE"));
+            return Err(
+                CommandError::failed(what).hint("store the content again: cellfs object add FILE")
+            );
         }
         Ok(())
     }

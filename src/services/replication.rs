@@ -68,6 +68,8 @@ pub(crate) enum ReplicatorMessage {
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
     /// A volume was opened. Includes the head announcements saved by the last run.
     Opened(VolumeName, Vec<HeadAnnouncement>),
+    /// A volume was removed, and is not on this node.
+    Removed(VolumeName),
     /// A fetch ended.
     Fetched {
         volume: VolumeName,

@@ -33,7 +33,7 @@ pub(crate) struct RoleService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) tags: NodeTags,
-    /// Set while `cellfs leave` runs. A drain is a setting of the cell instead.
+    /// Set while `cellfs node leave` runs. A drain is a setting of the cell instead.
     pub(crate) is_handing_over: AtomicBool,
 }
 

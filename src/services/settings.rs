@@ -117,6 +117,26 @@ impl SettingsService {
         self.store.current.subscribe()
     }
 
+    /// Waits until this node has the same settings as a connected member, or learns that the member has none.
+    pub(crate) async fn await_arrival(&self, limit: Duration) {
+        let has_arrived = |node| {
+            let theirs = self
+                .members
+                .peers()
+                .and_then(|it| it.state_value(node, SETTINGS_KEY));
+            theirs.map_or_else(
+                || self.members.predates_inventory(node),
+                |it| it == self.current().gossiped_digest(),
+            )
+        };
+        let arrival = async {
+            while !self.members.connected().into_iter().any(has_arrived) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let _perhaps_late = tokio::time::timeout(limit, arrival).await;
+    }
+
     /// Sets or deletes a key durably, and sends the change to the connected members. Returns the
     /// members that have not confirmed the change; they get it later.
     ///

@@ -1,6 +1,6 @@
 //! Decides what a token permits.
 //!
-//! The named tokens of the cell come from the settings. The two tokens of `cellfs url` are valid on
+//! The named tokens of the cell come from the settings. The two tokens of `cellfs volume url` are valid on
 //! this node only, and are stored in the state directory, readable only by the owner. An SSH key stands
 //! in for the token that it is attached to.
 
@@ -70,7 +70,7 @@ impl AccessTokens {
             return Self::new(read.to_owned(), write.to_owned());
         }
         if path.exists() {
-            tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
+            tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs volume url` prints the new URL");
         }
         let t = Self::new(generate_token()?, generate_token()?)?;
         let text = format!("{}\n{}\n", t.read, t.write);

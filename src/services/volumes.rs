@@ -9,6 +9,7 @@ mod created;
 pub mod git_setup;
 pub(crate) mod large_file_index;
 pub(crate) mod local_paths;
+pub mod names;
 mod publish;
 pub mod reports;
 
@@ -110,6 +111,7 @@ impl VolumeService {
         jobs.spawn_for("volumes", self, Self::open_created);
     }
 
+    /// Returns the directory for files that no later run needs.
     fn uploads_dir(&self) -> PathBuf {
         // No volume can have this name.
         self.dir().join(".uploads")
@@ -141,7 +143,7 @@ impl VolumeService {
         match &result {
             Err(failure) if dir.exists() => {
                 let message = format!(
-                    "{}. Repair {}, then run: cellfs restart",
+                    "{}. Repair {}, then run: cellfs node restart",
                     failure.what,
                     dir.display()
                 );
@@ -217,11 +219,14 @@ impl VolumeService {
     }
 
     pub(crate) fn require(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
-        let name = name.unwrap_or_else(|| self.options.volume.clone());
+        let name = name.unwrap_or_else(|| self.default_id());
         if let Some(why) = self.open_failures().get(&name) {
             return Err(CommandError::failed(why));
         }
         self.get(&name).ok_or_else(|| {
+            if let Err(removed) = self.refuse_if_removed(&name) {
+                return removed;
+            }
             if !self.roles.hosts_volume(self.members.id(), &name) {
                 return CommandError::failed(format!(
                     "volume {name} is not on this node; `cellfs volume list` names the nodes that store it"
@@ -231,7 +236,7 @@ impl VolumeService {
                     _ => format!("mount it first: cellfs mount DIR --volume {name}"),
                 });
             }
-            CommandError::failed(format!("there is no volume {name} here")).hint("cellfs status")
+            CommandError::failed(format!("there is no volume {name} here")).hint("list the volumes: cellfs volume list")
         })
     }
 
@@ -287,16 +292,73 @@ impl VolumeService {
         self.roles.hosts_volume(self.members.id(), volume)
     }
 
-    /// Refuses to create a private volume on a node that is not one of its hosts.
+    pub(crate) fn refuse_if_removed(&self, id: &VolumeName) -> CommandResult<()> {
+        if !self.roles.is_removed(id) {
+            return Ok(());
+        }
+        Err(
+            CommandError::refused(format!("volume {id} was removed")).hint(format!(
+                "to start an empty volume of that name: cellfs volume create {id}"
+            )),
+        )
+    }
+
+    /// Returns a warning for each removed volume that is still here.
+    pub(crate) fn describe_removed(&self) -> Vec<String> {
+        let mut kept = self.all();
+        kept.retain(|it| self.roles.is_removed(it.name()));
+        let describe = |name| {
+            format!(
+                "volume {name} was removed, and is no longer synced. This node keeps it, because it is in use or has \
+                 later changes. Copy what you need, then run: cellfs volume remove {name}"
+            )
+        };
+        kept.iter()
+            .map(|it| describe(self.name_of(it.name())))
+            .collect()
+    }
+
+    /// Closes a volume, and deletes it from this node if `may_go` holds once all its writes are committed.
+    /// Returns whether the volume is gone. Blocking.
+    pub(crate) fn delete(
+        &self,
+        id: &VolumeName,
+        may_go: impl Fn(&Volume) -> bool,
+    ) -> CommandResult<bool> {
+        let guard = lock(&self.state.opening);
+        let closed = write_lock(&self.state.volumes).remove(id);
+        if let Some(volume) = closed {
+            let is_stopped = volume.stop().is_ok();
+            lock(&self.state.large_file_indexes).remove(id);
+            lock(&self.state.histories).remove(id);
+            lock(&self.state.attribute_scanners).remove(id);
+            if !is_stopped || !may_go(&volume) {
+                drop((guard, volume));
+                return self.open(id).map(|_| false);
+            }
+        }
+        // After a crash, half a volume must not be opened.
+        durable::create_dirs_with_mode(&self.uploads_dir(), 0o700)?;
+        let trash = self.uploads_dir().join(id.as_str());
+        std::fs::rename(self.dir().join(id.as_str()), &trash)?;
+        std::fs::File::open(self.dir())?.sync_all()?;
+        drop(guard);
+        self.open_failures().remove(id);
+        std::fs::remove_dir_all(trash)?;
+        Ok(true)
+    }
+
+    /// Refuses to create a removed volume, or a private volume on a node that is not one of its hosts.
     fn check_may_open(&self, volume: &VolumeName) -> CommandResult<()> {
+        if self.dir().join(volume.as_str()).exists() {
+            return Ok(());
+        }
+        self.refuse_if_removed(volume)?;
         let is_private = self
             .roles
             .volume_hosts(volume)
             .is_some_and(|hosts| hosts.private);
-        if !is_private
-            || self.roles.hosts_volume(self.members.id(), volume)
-            || self.dir().join(volume.as_str()).exists()
-        {
+        if !is_private || self.roles.hosts_volume(self.members.id(), volume) {
             return Ok(());
         }
         let names = self.roles.host_names(volume).unwrap_or_default().join(", ");

@@ -74,6 +74,7 @@ use crate::services::roles::RoleService;
 use crate::services::roles::tags::NodeTags;
 use crate::services::settings::{SettingsService, SettingsStore};
 use crate::services::tokens::{AccessTokens, TokenService};
+use crate::services::volume_removal::VolumeRemover;
 use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::services::{events, mirrors, replication, settings};
 use crate::volume::preview_table::FilePreview;
@@ -113,6 +114,7 @@ pub(crate) struct Services {
     pub(crate) leaders: Arc<LeaderService>,
     pub(crate) files: Arc<Files>,
     pub(crate) mirrors: Arc<MirrorService>,
+    volume_remover: Arc<VolumeRemover>,
     pub(crate) retention: Arc<RetentionService>,
     pub(crate) handover: Arc<HandoverService>,
     pub(crate) history: Arc<HistoryService>,
@@ -223,6 +225,9 @@ impl Services {
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory
             ]);
+            let volume_remover = service!(VolumeRemover [
+                members, settings, volumes, objects, inventory, keep, replication, mirrors, folders
+            ] gone: Default::default());
 
             let presence = service!(PresenceTracker [
                 options, members, volumes
@@ -317,6 +322,7 @@ impl Services {
                 leaders,
                 files,
                 mirrors,
+                volume_remover,
                 retention,
                 handover,
                 history,
@@ -362,6 +368,7 @@ impl Services {
         self.scrub.serve_commands(&mut table);
         self.levels.serve_commands(&mut table);
         self.mirrors.serve_commands(&mut table);
+        self.volume_remover.serve_commands(&mut table);
         self.retention.serve_commands(&mut table);
         self.handover.serve_commands(&mut table);
         self.history.serve_commands(&mut table);
@@ -407,6 +414,7 @@ impl Services {
     /// Starts the jobs that rely on all volumes being open.
     pub(crate) fn start_volume_jobs(&self) {
         self.volumes.start(&self.jobs);
+        (self.jobs).spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
         placement::start(&self.placement, &self.jobs);
         self.handover.start(&self.jobs);
         self.retention.start(&self.jobs);

@@ -348,7 +348,7 @@ pub(super) fn write_batch(
         stamp: batch.stamp,
         births: batch.births,
         changes: &changes,
-        message: &commit_message(batch),
+        message: &commit_message(batch, base.state == RecordState::empty(src)?),
     };
     let prepared = chain::prepare_commit(context, base, &stage, &request)?;
     // A conflict before or after the commit can change names outside the batch.
@@ -382,7 +382,7 @@ pub(super) fn write_batch(
     })
 }
 
-fn commit_message(batch: &CommitBatch) -> String {
+fn commit_message(batch: &CommitBatch, is_first: bool) -> String {
     let placed = batch.changes.iter().filter_map(new_place);
     let mut names = Vec::from_iter(placed.map(|(_, (_, name))| name.to_string()));
     names.extend(batch.written.iter().filter_map(|w| match &w.base {
@@ -391,6 +391,7 @@ fn commit_message(batch: &CommitBatch) -> String {
     }));
     names.dedup();
     match names.as_slice() {
+        [] if is_first => "create the folder\n".to_owned(),
         [] => "change metadata\n".to_owned(),
         [one] => format!("{one}\n"),
         [first, rest @ ..] => format!("{first} and {} more\n", rest.len()),

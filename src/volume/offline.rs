@@ -1,4 +1,4 @@
-//! Reads a volume from its directory without opening the volume, for `cellfs export`.
+//! Reads a volume from its directory without opening the volume, for `cellfs volume export`.
 //!
 //! The journal goes through the [`recover::replay`] of a normal start, and the resulting commit
 //! stays in memory. Where a start would fail on damage, this module settles for an earlier or a

@@ -37,7 +37,7 @@ pub(crate) fn run_pin_command(
     let at = node.at(path);
     let out = node.try_cli(&[what, "--json", at.to_str().expect("UTF-8")]);
     if !out.status.success() {
-        return Err(String::from_utf8_lossy(&out.stderr).into_owned());
+        return Err(String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned());
     }
     Ok(serde_json::from_slice(&out.stdout).expect("JSON"))
 }

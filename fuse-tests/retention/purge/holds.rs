@@ -54,7 +54,10 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     let b = b.start();
     wait_for_state(&a, "held");
     assert_eq!(a.read("removed"), format!("{SECRET} edited"));
-    assert!(a.cli(&["purge"]).contains("cellfs purge accepted --accept"));
+    assert!(
+        a.cli(&["purge"])
+            .contains("cellfs volume purge accepted --accept")
+    );
 
     let accepted = purge(&b, &["accepted", "--accept"]);
     assert_eq!(states(&accepted), ["done"; 2]);

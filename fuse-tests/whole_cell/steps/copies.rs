@@ -6,7 +6,9 @@ use serde_json::Value;
 
 use super::files::{create_content, upload};
 use super::{Step, StepResult, require, violate};
-use crate::whole_cell::cell::{Cell, LOCAL_FILE, MACHINES, RESTRICTED_VOLUME, eventually};
+use crate::whole_cell::cell::{
+    Cell, LOCAL_FILE, MACHINES, RESTRICTED_VOLUME, eventually, items, name_of,
+};
 use crate::whole_cell::checks::{describe, find_missing};
 use crate::whole_cell::content::ContentId;
 use crate::whole_cell::ledger::{Node, Place, Version};
@@ -147,5 +149,28 @@ pub(super) fn put_restricted(cell: &mut Cell, step: &Step) -> StepResult {
     let version = cell.ledger.attempt(node, Place::Restricted(path), content);
     upload(cell, node, &route, content)?.accept()?;
     cell.ledger.acknowledge(version);
+    Ok(())
+}
+
+/// Fills a new volume, renames it and removes it. Each node that confirms the removal must delete its copy.
+pub(super) fn remove_volume(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, content) = (step.node(0), create_content(cell, step.word(1)));
+    let (id, name) = (format!("brief{content}"), format!("renamed{content}"));
+    cell.run(node, &["volume", "create", &id]).accept()?;
+    cell.run(node, &["volume", "rename", &id, &name]).accept()?;
+    upload(cell, node, &format!("/v1/files/{name}/file"), content)?.accept()?;
+    let reply = cell.run(node, &["volume", "remove", &name, "--yes", "--json"]);
+    reply.accept()?;
+    let report = reply.json();
+    let has_confirmed = |it: &Node| {
+        let is_listed = |list: &str| items(&report[list]).contains(&name_of(*it).into());
+        is_listed("nodes") && !is_listed("unconfirmed")
+    };
+    for node in cell.running().into_iter().filter(has_confirmed) {
+        let dir = cell.state(node).join("volumes").join(&id);
+        if !eventually(DETECTION_TIME, || !dir.exists()) {
+            return violate("a removed volume stays", format!("n{node} has {id}"));
+        }
+    }
     Ok(())
 }

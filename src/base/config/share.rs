@@ -37,7 +37,7 @@ pub fn parse_zone(text: &str) -> Result<String, &'static str> {
 pub fn parse_weight(text: &str) -> Result<u64, &'static str> {
     match size::parse(text)? {
         0 => Err(
-            "a weight is above zero; for a node without copies, use cellfs drain or --keep none",
+            "a weight is above zero; for a node without copies, use cellfs node drain or --keep none",
         ),
         1..0x10_0000 => Err("a weight is a size like that of a disk, such as 500G or 4T"),
         bytes => Ok(bytes),

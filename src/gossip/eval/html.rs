@@ -23,8 +23,8 @@ impl EvalReport {
             "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width\">\n\
              <meta name=\"color-scheme\" content=\"light dark\">\n\
-             <title>cellfs eval gossip</title><style>{STYLE}</style>\n\
-             <h1>cellfs eval gossip</h1><p>{}</p>\n<table>\n{rows}</table>\n\
+             <title>cellfs gossip eval</title><style>{STYLE}</style>\n\
+             <h1>cellfs gossip eval</h1><p>{}</p>\n<table>\n{rows}</table>\n\
              <h2>Share of cases known to all live nodes, by time</h2>\n\
              <main>\n{curves}</main></html>\n",
             self.scenario

@@ -207,7 +207,7 @@ async fn holds_utf8(content: &mut StoredContent) -> ApiResult<bool> {
 async fn probe(mut source: Box<dyn ContentReader>, at: u64) -> ApiResult<Box<dyn ContentReader>> {
     let read = tokio::task::spawn_blocking(move || source.read(at, 1).map(|_| source));
     read.await.map_err(ApiError::failed)?.map_err(|error| {
-        let hint = "start a node that has the content; `cellfs where PATH` lists the nodes";
+        let hint = "start a node that has the content; `cellfs info PATH` lists the nodes";
         ApiError::unavailable(error, hint)
     })
 }

@@ -243,8 +243,8 @@ fn hint_for(error: &FilesError) -> String {
              that this node has, a branch or a tag"
         }
         E::StateExpired(_) => "cellfs log lists the states that are kept",
-        E::ContentExpired => "read a later version; cellfs retention shows the policy",
-        E::ContentPurged => "read another version; cellfs purge lists the purges",
+        E::ContentExpired => "read a later version; cellfs volume retention shows the policy",
+        E::ContentPurged => "read another version; cellfs volume purge lists the purges",
         E::DiskFull => "free space on the disk of the state directory, or use another node",
         E::Node(failure) => &ApiError::from(failure.clone()).hint,
     };

@@ -85,7 +85,9 @@ impl ApiGateway {
         let grant = (self.files).authorize(&request.credentials(), request.rights())?;
         request.check_origin()?;
         let volume = request.query.parsed("volume", str::parse::<VolumeName>)?;
-        let volume = (volume.or(grant.volume)).unwrap_or_else(|| self.options.volume.clone());
+        let id_of = |name| self.files.volume_id(name);
+        let volume = volume.map(id_of).or(grant.volume);
+        let volume = volume.unwrap_or_else(|| id_of(self.options.volume.clone()));
         let parsed = parse_demand(&request.query)
             .and_then(|demand| Ok((parse_object_action(request)?, demand)));
         self.run(request, (volume, VolumePath::ROOT), parsed).await
@@ -100,7 +102,7 @@ impl ApiGateway {
         if parsed.is_err() {
             (self.files).authorize(&request.credentials(), request.rights())?;
         }
-        parsed
+        parsed.map(|(name, path)| (self.files.volume_id(name), path))
     }
 
     async fn run(

@@ -108,7 +108,7 @@ pub(super) struct NetworkArgs {
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     plain_http: Option<bool>,
-    /// URL under which clients reach this node, for `cellfs url` and git-lfs [default: none]
+    /// URL under which clients reach this node, for `cellfs volume url` and git-lfs [default: none]
     #[arg(long, value_name = "URL", env = "CELLFS_PUBLIC_URL")]
     public_url: Option<String>,
     /// Address or range of a reverse proxy whose X-Forwarded-Proto counts; may be repeated
@@ -185,7 +185,7 @@ struct SshArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Large files")]
 struct LargeFileArgs {
-    /// Large files to keep locally; share means all until `cellfs replicas` sets a number, and tagged
+    /// Large files to keep locally; share means all until `cellfs copies` sets a number, and tagged
     /// means pinned files plus files for the node's tags. Other files are fetched when read.
     /// Remembered for later starts
     /// [default: share]

@@ -6,26 +6,23 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{TextTable, format_time, or_text, print_json, print_line};
+use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
 use super::paths::quoted;
-use super::volume_paths::resolve_path;
+use super::volume_paths::{resolve_path, select_volume};
 use crate::base::path::VolumePath;
 use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::CommandResult;
 use crate::services::health::commands::StatusCommand;
 use crate::services::history::commands::DeletedFilesCommand;
-use crate::services::history::reports::{DeletedFile, DeletedFiles};
+use crate::services::history::reports::{DeletedFiles, RestorableFile};
 use crate::services::volumes::reports::MountStatus;
-
-/// The digits of a commit id that are printed.
-const REVISION_DIGITS: usize = 12;
 
 #[derive(Debug, Args)]
 pub(super) struct DeletedArgs {
     /// Only files that were at or below this path: a path in a mounted folder, or relative to the
     /// root of --volume
     path: Option<PathBuf>,
-    /// Only files deleted since this time: 2d, 10min, 2026-11-21
+    /// Only files deleted since this time: yesterday, 2d, 10min, 2026-11-21
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Maximum number of files
@@ -41,7 +38,7 @@ pub(super) struct DeletedArgs {
 pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let mut request = DeletedFilesCommand {
-        volume: args.volume.name()?,
+        volume: select_volume(&mut client, &args.volume)?,
         below: VolumePath::default(),
         since: args.since.clone(),
         limit: args.limit,
@@ -60,23 +57,16 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
             false => request.below.to_string(),
         };
         let since = or_text(args.since.as_ref().map(|_| " in that period"), "");
-        return print_line(format!("No files were deleted from {place}{since}."));
+        print_note(format!("No files were deleted from {place}{since}."));
+        return Ok(());
     }
     print_table(&deleted)?;
     let mounts = client.call(&StatusCommand)?.mounts;
     print_restore_commands(args, &deleted, &mounts)
 }
 
-/// Shortens a commit id. The version of several heads is valid only in full.
-fn shorten(revision: &str) -> &str {
-    let short = revision.get(..REVISION_DIGITS);
-    short
-        .filter(|_| !revision.contains('.'))
-        .unwrap_or(revision)
-}
-
 fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
-    let describe = |it: &DeletedFile| match (it.expired, it.purged) {
+    let describe = |it: &RestorableFile| match (it.expired, it.purged) {
         (true, _) => format!("{} (expired)", it.path),
         (_, true) => format!("{} (purged)", it.path),
         _ => it.path.to_string(),
@@ -92,7 +82,6 @@ fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
         })
         .column("SIZE", |it| or_text(it.size.map(format_bytes), "unknown"))
         .column("PATH", describe)
-        .column("RESTORE FROM", |it| shorten(&it.revision))
         .print()?;
     print_line("")?;
     if deleted.more {
@@ -113,13 +102,12 @@ fn print_restore_commands(
         return print_line("Nothing in this list can be restored: the content is gone.");
     };
     let folder = mounts.iter().find(|it| it.volume == deleted.volume);
-    let print_command = |path: &VolumePath, revision: &str| {
+    let print_command = |path: &VolumePath| {
         let mut words =
             match folder.and_then(|it| VolumePath::new(it.dir.as_os_str().as_bytes()).ok()) {
                 Some(dir) => format!("/{}/{}", dir.for_shell(), path.for_shell()),
                 None => format!("{} --volume {}", path.for_shell(), deleted.volume),
             };
-        words += &format!(" --at {}", shorten(revision));
         let state = args.show.state.state.as_deref();
         if state.is_some_and(|it| std::env::var_os("CELLFS_STATE").is_none_or(|set| set != it)) {
             words += &format!(" --state {}", quoted(&args.show.state.dir()));
@@ -128,8 +116,8 @@ fn print_restore_commands(
     };
     if let Some(dir) = &deleted.directory {
         print_line(format!("To bring back the whole directory {}:", dir.path))?;
-        print_command(&dir.path, &dir.revision)?;
+        print_command(&dir.path)?;
     }
     print_line(format!("To bring back {}:", file.path))?;
-    print_command(&file.path, &file.revision)
+    print_command(&file.path)
 }

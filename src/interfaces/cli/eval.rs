@@ -1,4 +1,4 @@
-//! `cellfs eval gossip`: reads a scenario from the command line, runs it, and prints the report.
+//! `cellfs gossip eval`: reads a scenario from the command line, runs it, and prints the report.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};

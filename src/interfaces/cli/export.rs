@@ -1,4 +1,4 @@
-//! `cellfs export`: the arguments, the progress and the report. [`crate::interfaces::export`] does the work.
+//! `cellfs volume export`: the arguments, the progress and the report. [`crate::interfaces::export`] does the work.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{CLEAR_LINE, or_text, print_json, print_note, print_raw};
 use super::paths::quoted;
-use crate::base::readable::format_bytes;
+use crate::base::readable::{format_bytes, format_count};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::interfaces::export;
 use crate::interfaces::export::{ExportOptions, ExportProgress, ExportRemark};
@@ -63,11 +63,11 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
     } else {
         let part = or_text(report.problems.first().map(|_| "a part of "), "");
         print_raw(format!(
-            "exported {part}volume {} to {}: {} files, {} directories, {}",
+            "exported {part}volume {} to {}: {}, {}, {}",
             report.volume,
             quoted(&args.dir),
-            report.files,
-            report.directories,
+            format_count(report.files, "file", "files"),
+            format_count(report.directories, "directory", "directories"),
             format_bytes(report.bytes)
         ))?;
         for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {

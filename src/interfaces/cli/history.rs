@@ -21,7 +21,9 @@ use crate::base::{calendar, clock};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::health::commands::StatusCommand;
-use crate::services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
+use crate::services::history::commands::{
+    DiffCommand, LogCommand, RestoreCommand, RestoreDeletedCommand,
+};
 use crate::services::history::reports::{ChangeReport, LogEntry, SkippedPath};
 use crate::services::volumes::commands::PathRequest;
 
@@ -220,8 +222,9 @@ pub(super) struct RestoreArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
     /// State to restore: yesterday, 10min, 2026-11-21T10:00+01:00, a commit, a branch or a tag
+    /// [default: the last state of a deleted file or directory]
     #[arg(long, value_name = "TIME|COMMIT")]
-    at: String,
+    at: Option<String>,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -231,9 +234,11 @@ pub(super) struct RestoreArgs {
 pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
-    warn_of_clocks(&mut client, [&args.at])?;
-    let at = args.at.clone();
-    let done = client.call(&RestoreCommand { of, at })?;
+    warn_of_clocks(&mut client, &args.at)?;
+    let done = match args.at.clone() {
+        Some(at) => client.call(&RestoreCommand { of, at })?,
+        None => client.call(&RestoreDeletedCommand(of))?,
+    };
     args.show.print(&done, |done| print_restored(args, done))?;
     let Some(first) = done.skipped.first() else {
         return Ok(());
@@ -252,8 +257,11 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
 }
 
 fn print_restored(args: &RestoreArgs, done: &ChangeReport) -> CommandResult<()> {
-    if done.commit.is_none() && done.skipped.is_empty() {
-        let (path, at) = (quoted(&args.path), &args.at);
+    if let Some(at) = &args.at
+        && done.commit.is_none()
+        && done.skipped.is_empty()
+    {
+        let path = quoted(&args.path);
         return print_line(format!("{path} is as it was at {at}"));
     }
     print_change(done, "restored")?;

@@ -1,4 +1,4 @@
-//! The command `cellfs ignore`.
+//! The command `cellfs volume ignore`.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `cellfs import`: stores the content of every file below a directory, in parallel.
+//! `cellfs object import`: stores the content of every file below a directory, in parallel.
 //!
 //! The record file has a line per imported file: `ID<TAB>PATH<TAB>SIZE<TAB>TIME`. The path escapes
 //! separators and invalid UTF-8 as `\t`, `\n`, `\r`, `\\` and `\xHH`. `TIME` is the mtime at
@@ -357,7 +357,7 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
     let dir = lexical(&args.dir);
     if !dir.is_dir() {
         let what = format!("{} is not a directory", quoted(&args.dir));
-        return Err(CommandError::usage(what).hint("to add a single file: cellfs add FILE"));
+        return Err(CommandError::usage(what).hint("to add a single file: cellfs object add FILE"));
     }
     // Fail once up front if the volume's name is wrong or no node is running.
     args.volume.name()?;

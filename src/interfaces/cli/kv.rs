@@ -1,4 +1,4 @@
-//! `cellfs kv`: sets this node's gossiped entries, and reads the entries of all members.
+//! `cellfs gossip kv`: sets this node's gossiped entries, and reads the entries of all members.
 
 use std::io::{self, IsTerminal};
 
@@ -66,7 +66,7 @@ fn write(state: &StateArgs, key: String, value: Option<String>) -> CommandResult
 
 fn no_entry(owner: &str, key: &str) -> CommandError {
     CommandError::failed(format!("{owner} has no entry {key:?}"))
-        .hint("`cellfs kv list` shows all entries; only a node itself changes its entries")
+        .hint("`cellfs gossip kv list` shows all entries; only a node itself changes its entries")
 }
 
 fn get(args: EntryArgs) -> CommandResult<()> {

@@ -136,8 +136,9 @@ pub(super) fn drop(args: &PathArgs) -> CommandResult<()> {
         "{} on this node for now",
         format_count(count, "file stays", "files stay")
     );
-    Err(CommandError::failed(what)
-        .hint("the node drops them automatically once that is safe; to keep them: cellfs pin PATH"))
+    Err(CommandError::failed(what).hint(
+        "the node drops them automatically once that is safe; to keep them: cellfs copies pin PATH",
+    ))
 }
 
 #[derive(Debug, Args)]

@@ -139,7 +139,7 @@ pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
     if state.call(&HasSecretCommand).unwrap_or(false) {
         print_note(
             "Warning: whoever holds the cell's secret can join again as a new node. To prevent that: \
-             cellfs secret replace",
+             cellfs node secret replace",
         );
     }
     print_line(format!("forgot {} ({})", member.node, member.name))
@@ -186,7 +186,7 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     })?;
     if local_paths > 0 && !force {
         print_note(format!(
-            "no other member has this node's {}; `cellfs export` copies them out of {}",
+            "no other member has this node's {}; `cellfs volume export` copies them out of {}",
             format_count(local_paths, "local path", "local paths"),
             dir.display()
         ));

@@ -30,7 +30,7 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
         .print()?;
     for member in members.iter().filter(|m| m.surplus) {
         print_line(format!(
-            "{} joined with a ticket that was already used up; to remove the node: cellfs forget {}",
+            "{} joined with a ticket that was already used up; to remove the node: cellfs node forget {}",
             member.name,
             short_id(&member.node)
         ))?;
@@ -77,7 +77,7 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct AdmitArgs {
-    /// The pairing code shown by `cellfs members`
+    /// The pairing code shown by `cellfs node list`
     code: String,
     #[command(flatten)]
     state: StateArgs,

@@ -1,4 +1,4 @@
-//! `cellfs send` and `cellfs receive`: broadcasts between the members of a cell.
+//! `cellfs gossip send` and `cellfs gossip receive`: broadcasts between the members of a cell.
 
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
@@ -65,7 +65,7 @@ pub(super) fn send(args: SendArgs) -> CommandResult<()> {
     if count < acks {
         let timeout = args.timeout;
         let what = format!("{count} of {acks} members confirmed within {timeout:?}");
-        let hint = "`cellfs members` shows the connections; a connected member that never \
+        let hint = "`cellfs node list` shows the connections; a connected member that never \
                     confirms runs an older cellfs and needs an upgrade";
         return Err(CommandError::failed(what).hint(hint));
     }
@@ -81,7 +81,7 @@ fn read_body() -> CommandResult<Vec<u8>> {
     read.map_err(|error| CommandError::failed(format!("standard input: {error}")))?;
     if body.len() > BODY_BYTES_MAX {
         let what = format!("the body is too large: the limit is {BODY_BYTES_MAX} bytes");
-        let hint = "store the content with `cellfs add`, and send its id";
+        let hint = "store the content with `cellfs object add`, and send its id";
         return Err(CommandError::usage(what).hint(hint));
     }
     Ok(body)

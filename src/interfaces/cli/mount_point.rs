@@ -116,7 +116,7 @@ pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResul
     }
     let (shown, name) = (dir.display(), quoted(dir));
     let what = format!("{shown} is mounted without {missing}, because the running node is too old");
-    let hint = format!("run cellfs umount {name} and cellfs restart, then mount again");
+    let hint = format!("run cellfs umount {name} and cellfs node restart, then mount again");
     Err(CommandError::failed(what).hint(hint))
 }
 

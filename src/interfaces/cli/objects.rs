@@ -1,4 +1,4 @@
-//! `cellfs add`, `get` and `object`: content by id.
+//! `cellfs object add`, `get` and `object`: content by id.
 //!
 //! The command reads and writes files with the invoking user's permissions, and streams the content
 //! through the control socket. Invariant: the output of `get` appears only when complete, verified
@@ -36,7 +36,8 @@ use crate::services::objects::commands::{
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
 
-const LEVEL_HINT: &str = "use a smaller --on or a longer --timeout; cellfs layout shows the nodes";
+const LEVEL_HINT: &str =
+    "use a smaller --level or a longer --timeout; cellfs copies shows the nodes";
 
 fn parse_id(text: &str) -> Result<Cid, String> {
     let looks = crate::base::cid::ACCEPTED_FORMATS;
@@ -57,7 +58,10 @@ pub(super) fn open(path: &Path) -> CommandResult<File> {
     let kind = file.metadata().map_err(path_error(path))?.file_type();
     if kind.is_dir() {
         let f = CommandError::usage(format!("{} is a directory", quoted(path)));
-        return Err(f.hint(format!("to add its files: cellfs import {}", quoted(path))));
+        return Err(f.hint(format!(
+            "to add its files: cellfs object import {}",
+            quoted(path)
+        )));
     }
     Ok(file)
 }
@@ -67,7 +71,7 @@ struct ObjectWaitArgs {
     /// Return once these nodes have the change on disk: a number, quorum or all [default: this node]
     #[arg(long, alias = "on", value_name = "LEVEL", value_parser = parse_level)]
     level: Option<ConsistencyLevel>,
-    /// Give up waiting for --on after this long; the change stays and goes on spreading
+    /// Give up waiting for --level after this long; the change stays and goes on spreading
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_timeout)]
     timeout: Duration,
 }
@@ -155,7 +159,7 @@ pub(super) fn run(command: ObjectSubcommand) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct RemoveArgs {
-    /// An id printed by cellfs add, or a SHA-256
+    /// An id printed by cellfs object add, or a SHA-256
     #[arg(value_parser = parse_id)]
     id: Cid,
     #[command(flatten)]
@@ -223,7 +227,7 @@ fn list(args: &ListArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
-    /// An id printed by cellfs add, a SHA-256, or a git object id
+    /// An id printed by cellfs object add, a SHA-256, or a git object id
     #[arg(value_parser = parse_id)]
     id: Cid,
     /// The file to write; - for standard output
@@ -264,7 +268,7 @@ impl<W: Write> VerifyingWriter<W> {
             return Ok(());
         }
         let what = format!("the node's content does not match {id}: the disk may have damaged it");
-        Err(CommandError::failed(what).hint("run `cellfs scrub`, which fetches damaged parts from other nodes, or add the file again"))
+        Err(CommandError::failed(what).hint("run `cellfs node scrub`, which fetches damaged parts from other nodes, or add the file again"))
     }
 }
 
@@ -331,7 +335,7 @@ fn get(args: &GetArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct StatArgs {
-    /// An id printed by cellfs add, a SHA-256, or a git object id
+    /// An id printed by cellfs object add, a SHA-256, or a git object id
     #[arg(value_parser = parse_id)]
     id: Cid,
     #[command(flatten)]

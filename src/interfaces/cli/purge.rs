@@ -1,4 +1,4 @@
-//! The command `cellfs purge`.
+//! The command `cellfs volume purge`.
 
 use std::path::PathBuf;
 
@@ -99,7 +99,14 @@ fn print_selection(report: &PurgeReport) -> CommandResult<()> {
         .optional("", |it| it.current.then_some("current: the file goes too"))
         .print()?;
     let omitted = report.total.saturating_sub(report.versions.len() as u64);
-    print_omitted(omitted, "earlier versions")?;
+    print_omitted(
+        omitted,
+        if omitted == 1 {
+            "earlier version"
+        } else {
+            "earlier versions"
+        },
+    )?;
     for other in &report.other_paths {
         let mut place = match &other.ref_name {
             Some(name) => format!("in {name} and in the history"),
@@ -168,17 +175,17 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
     if held().any(|it| it.path.is_some()) {
         print_line(format!(
             "To remove what stays, edit or delete those files and run: \
-             cellfs purge {path} --before 0s --volume {volume}"
+             cellfs volume purge {path} --before 0s --volume {volume}"
         ))?;
     }
     if held().any(|it| it.object.is_some()) {
         print_line(format!(
-            "To remove an object: cellfs object rm ID --volume {volume}"
+            "To remove an object: cellfs object remove ID --volume {volume}"
         ))?;
     }
     if held().next().is_some() {
         print_line(format!(
-            "To keep what stays: cellfs purge {path} --accept --volume {volume}"
+            "To keep what stays: cellfs volume purge {path} --accept --volume {volume}"
         ))?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `cellfs restart`: replaces the running node with this program, and waits for the successor.
+//! `cellfs node restart`: replaces the running node with this program, and waits for the successor.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

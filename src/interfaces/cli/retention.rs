@@ -1,4 +1,4 @@
-//! The command `cellfs retention`.
+//! The command `cellfs volume retention`.
 
 use std::io::{self, IsTerminal};
 
@@ -186,7 +186,7 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     print_line(match (parts.is_empty(), report.dry_run) {
         (true, _) => "nothing to free".to_owned(),
         (_, true) => format!("would free {amount}"),
-        (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs gc"),
+        (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs node gc"),
     })?;
     if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
         let from = format_time(from);

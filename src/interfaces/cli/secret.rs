@@ -1,4 +1,4 @@
-//! The command `cellfs secret replace`.
+//! The command `cellfs node secret replace`.
 
 use clap::Subcommand;
 

@@ -30,6 +30,8 @@ use crate::interfaces::http;
 use crate::services::health::commands::StatusCommand;
 use crate::services::lifecycle::AttachCommand;
 use crate::services::members::commands::ReconnectCommand;
+use crate::services::volumes::commands::ListVolumesCommand;
+use crate::services::volumes::reports::VolumeSummary;
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
@@ -187,7 +189,7 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
         Ok(notes) => notes.iter().for_each(print_note),
         Err(failure) if failure.code == CommandExitCode::Usage => {
             print_note(
-                "the running node is too old to use --join; upgrade it with `cellfs restart`",
+                "the running node is too old to use --join; upgrade it with `cellfs node restart`",
             );
             return Ok(false);
         }
@@ -198,8 +200,12 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
     };
     let dir = dir.canonicalize().unwrap_or_else(|_| lexical(dir));
     let mounts = client.call(&StatusCommand)?.mounts;
-    let volume = options.volume.as_str();
-    Ok(mounts.iter().any(|m| m.dir == dir && m.volume == volume))
+    let Some(mount) = mounts.iter().find(|it| it.dir == dir) else {
+        return Ok(false);
+    };
+    let name = options.volume.as_str();
+    let is_meant = |it: &VolumeSummary| it.name == mount.volume && it.shown_name() == name;
+    Ok(mount.volume == name || client.call(&ListVolumesCommand)?.iter().any(is_meant))
 }
 
 /// Asks the running node to mount an additional folder.

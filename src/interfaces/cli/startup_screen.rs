@@ -113,7 +113,7 @@ impl StartupListener for StartupScreen {
             StartupEvent::Note { text } => print_note(text),
             StartupEvent::Ready(ready) if self.is_logged => {
                 print_note(
-                    "this output is no terminal, so it has no ticket and no token; `cellfs invite` and `cellfs url` print them",
+                    "this output is no terminal, so it has no ticket and no token; `cellfs invite` and `cellfs volume url` print them",
                 );
                 _ = print_ready_info(&remove_secrets(ready));
             }
@@ -131,8 +131,8 @@ impl StartupListener for StartupScreen {
         }
         print_note(format!("pairing code: {code}"));
         print_note(
-            "`cellfs members` on a node of the cell must show the same code; let this node in \
-             there with: cellfs admit CODE",
+            "`cellfs node list` on a node of the cell must show the same code; let this node in \
+             there with: cellfs node admit CODE",
         );
         Some(confirm("The same code there?"))
     }

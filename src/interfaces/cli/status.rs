@@ -243,7 +243,7 @@ fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
     // Every node that reports its jobs has some.
     if jobs.is_empty() {
         let failure = CommandError::usage("the running node is too old to report its jobs");
-        return Err(failure.hint("upgrade it to this program: cellfs restart"));
+        return Err(failure.hint("upgrade it to this program: cellfs node restart"));
     }
     if json {
         return print_json_list("jobs", jobs);

@@ -36,7 +36,7 @@ pub(super) fn resume(args: &OutputArgs) -> CommandResult<()> {
 
 fn print_pause(report: &TrafficReport) -> CommandResult<()> {
     match report.paused {
-        true => print_line("paused: writes stay on this node until: cellfs resume"),
+        true => print_line("paused: writes stay on this node until: cellfs node resume"),
         false => print_line("resumed"),
     }
 }

@@ -1,15 +1,19 @@
-//! The commands of `cellfs volume`, and `cellfs url`.
+//! The commands of `cellfs volume`, and `cellfs volume url`.
 
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
-use super::output::{TextTable, print_json, print_json_list, print_line};
+use super::output::{TextTable, confirm, print_json, print_json_list, print_line, print_note};
 use crate::base::id::VolumeName;
-use crate::control::failure::CommandResult;
+use crate::base::readable::format_bytes;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::services::tokens::commands::UrlCommand;
+use crate::services::volume_removal::RemoveVolumeCommand;
 use crate::services::volumes::commands::{
     CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand,
 };
+use crate::services::volumes::names::RenameVolumeCommand;
+use crate::services::volumes::reports::VolumeSummary;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VolumeSubcommand {
@@ -17,6 +21,10 @@ pub(super) enum VolumeSubcommand {
     List(OutputArgs),
     /// Create a volume, or change which nodes store it
     Create(NewVolumeArgs),
+    /// Give a volume another name; its first name keeps working
+    Rename(RenameArgs),
+    /// Delete a volume with all its files and history, on every node
+    Remove(RemoveVolumeArgs),
     /// Print or change the branch that the folder shows on every node
     Default(DefaultBranchArgs),
 }
@@ -25,6 +33,8 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
     match command {
         VolumeSubcommand::List(show) => list(&show),
         VolumeSubcommand::Create(args) => create(args),
+        VolumeSubcommand::Rename(args) => rename(args),
+        VolumeSubcommand::Remove(args) => remove(&args),
         VolumeSubcommand::Default(args) => default_branch(args),
     }
 }
@@ -39,7 +49,8 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
         false => format!("stored on {}", names.join(", ")),
     };
     TextTable::new(&volumes)
-        .column("VOLUME", |it| &it.name)
+        .column("VOLUME", VolumeSummary::shown_name)
+        .optional("ID", |it| it.renamed_to.as_ref().map(|_| &it.name))
         .optional("DEFAULT BRANCH", |it| it.default_branch.as_ref())
         .column("VIEW", |it| match (&it.error, &it.view) {
             (Some(error), _) => error.clone(),
@@ -47,7 +58,10 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
             (None, None) if it.default_branch.is_some() => "empty".to_owned(),
             (None, None) => "not here".to_owned(),
         })
-        .optional("", |it| it.nodes.as_deref().map(describe_hosts))
+        .optional("", |it| match it.removed {
+            true => Some("removed; see cellfs status".to_owned()),
+            false => it.nodes.as_deref().map(describe_hosts),
+        })
         .print()
 }
 
@@ -75,10 +89,97 @@ fn create(args: NewVolumeArgs) -> CommandResult<()> {
         return print_json(&report);
     }
     let hosts = match report.nodes.is_empty() {
-        true => "no node yet; give one the tag with: cellfs tags --set TAG".to_owned(),
+        true => "no node yet; give one the tag with: cellfs node tags --set TAG".to_owned(),
         false => report.nodes.join(", "),
     };
     print_line(format!("volume {} is stored on {hosts}", report.name))
+}
+
+fn note_unconfirmed(names: &[String]) {
+    if !names.is_empty() {
+        print_note(format!(
+            "These nodes follow when they are back: {}",
+            names.join(", ")
+        ));
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RenameArgs {
+    /// The volume's name
+    name: VolumeName,
+    /// The new name
+    new_name: VolumeName,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn rename(args: RenameArgs) -> CommandResult<()> {
+    let (volume, name) = (args.name.clone(), args.new_name);
+    let report = args.show.call(&RenameVolumeCommand { volume, name })?;
+    note_unconfirmed(&report.unconfirmed);
+    args.show.print(&report, |it| {
+        let id = (it.id != it.name)
+            .then(|| format!(" Its id, {}, keeps working in URLs and scripts.", it.id));
+        print_line(format!(
+            "Volume {} is now called {}.{}",
+            args.name,
+            it.name,
+            id.unwrap_or_default()
+        ))
+    })
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RemoveVolumeArgs {
+    /// The volume's name
+    name: VolumeName,
+    /// Show what would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
+    let call = |dry_run| {
+        args.show.call(&RemoveVolumeCommand {
+            volume: args.name.clone(),
+            dry_run,
+        })
+    };
+    if args.dry_run || !args.yes {
+        let plan = call(true)?;
+        let nodes = match plan.nodes.is_empty() {
+            true => "the nodes that have kept it".to_owned(),
+            false => plan.nodes.join(", "),
+        };
+        let loss = format!(
+            "Removing volume {} deletes its files, its history and its ignored files from {nodes}. It takes {} here.",
+            plan.name,
+            format_bytes(plan.bytes)
+        );
+        if args.dry_run {
+            return args.show.print(&plan, |_| print_line(&loss));
+        }
+        if !confirm(&format!("{loss}\nThis cannot be undone. Remove it?")) {
+            return Err(
+                CommandError::failed("the volume was not removed").hint("answer y, or add --yes")
+            );
+        }
+    }
+    let report = call(false)?;
+    note_unconfirmed(&report.unconfirmed);
+    args.show.print(&report, |it| {
+        print_line(format!(
+            "Removed volume {}, which took {} here.",
+            it.name,
+            format_bytes(it.bytes)
+        ))
+    })
 }
 
 #[derive(Debug, Args)]

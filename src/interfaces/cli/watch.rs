@@ -1,4 +1,4 @@
-//! `cellfs watch`: prints events, or runs a command for each.
+//! `cellfs volume watch`: prints events, or runs a command for each.
 //!
 //! The command runs in this process, not in the node, so it can hold up only its own watcher.
 //! Invariant: the cursor passes an event only after the event was handled.

@@ -80,6 +80,10 @@ impl GitHost for GitBackend {
         self.tokens.authorize(token)
     }
 
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        self.volumes.id_of(name)
+    }
+
     async fn repo(&self, name: &VolumeName, create: bool) -> GitResult<PathBuf> {
         if let Some(volume) = self.volumes.get(name) {
             let purged = wait_until_purged(&volume, PURGE_WAIT).await;
@@ -90,6 +94,9 @@ impl GitHost for GitBackend {
             return Err(failed(why));
         }
         let (name, roles) = (name.clone(), &self.volumes.roles);
+        if roles.is_removed(&name) {
+            return Err(GitRefusal::NotFound(name));
+        }
         if let Some(choice) = roles.volume_hosts(&name)
             && !self.volumes.stores(&name)
             && (choice.private || !create)

@@ -84,7 +84,8 @@ struct GitCall<'a> {
 pub(super) async fn serve(gateway: &GitGateway, request: Request<Incoming>) -> GitResponse {
     let (head, body) = request.into_parts();
     let query = head.uri.query().unwrap_or("");
-    let route = parse_route(&head.method, head.uri.path(), query)?;
+    let mut route = parse_route(&head.method, head.uri.path(), query)?;
+    route.volume = gateway.host.volume_id(route.volume);
     let call = GitCall::authorize(gateway, route, &head)?;
     if call.route.is_info_refs {
         let unavailable = |why| error_response(StatusCode::NOT_IMPLEMENTED, format!("{why}\n"));

@@ -44,7 +44,7 @@ pub(crate) fn unauthorized() -> Response<ResponseBody> {
     let mut r = text(
         StatusCode::UNAUTHORIZED,
         "a token is needed, and must not be expired or revoked: `cellfs token create NAME` on a \
-         node prints one, and `cellfs url` prints a URL that carries one\n",
+         node prints one, and `cellfs volume url` prints a URL that carries one\n",
     );
     set_header(&mut r, header::WWW_AUTHENTICATE, BASIC_CHALLENGE);
     r

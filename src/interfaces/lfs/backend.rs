@@ -103,6 +103,10 @@ impl LfsHost for LfsBackend {
         self.tokens.authorize(token)
     }
 
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        self.volumes.id_of(name)
+    }
+
     async fn dir(&self, name: &VolumeName, create: bool) -> LfsResult<PathBuf> {
         if create && self.members.is_leaving() {
             let why = "this node is leaving the cell".to_owned();

@@ -41,7 +41,7 @@ pub(super) async fn serve(
     peer: HttpPeer,
 ) -> LfsHandlerResult {
     let (volume, route) = parse_route(request.method(), request.uri().path())?;
-    let call = LfsCall::authenticate(gateway, request.headers(), volume)?;
+    let call = LfsCall::authenticate(gateway, request.headers(), gateway.host.volume_id(volume))?;
     match route {
         LfsRoute::Upload(_) | LfsRoute::Verify => call.require_write("upload")?,
         LfsRoute::Lock => call.require_write("lock")?,

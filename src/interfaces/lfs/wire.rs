@@ -94,7 +94,7 @@ pub(super) fn unprocessable(why: impl Into<String>) -> LfsErrorResponse {
 
 /// Builds a 401 response with a Basic challenge.
 pub(super) fn unauthorized() -> LfsErrorResponse {
-    let why = "a token is needed: `cellfs url` on a node prints a URL that carries one";
+    let why = "a token is needed: `cellfs volume url` on a node prints a URL that carries one";
     let mut r = error_response(StatusCode::UNAUTHORIZED, why);
     let basic = HeaderValue::from_static(BASIC_CHALLENGE);
     r.headers_mut().insert("lfs-authenticate", basic.clone());

@@ -39,6 +39,6 @@ fn frame(current: &str, content: &Markup) -> PageView {
 fn volume_options(request: &PageRequest) -> PageResult<Markup> {
     let own = request.volume()?;
     Ok(
-        html! { @for volume in request.volumes()? { option selected[volume == own] { (volume.as_str()) } } },
+        html! { @for volume in request.volumes()? { option selected[volume == own] { (request.volume_name(&volume)) } } },
     )
 }

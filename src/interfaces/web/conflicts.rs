@@ -11,7 +11,7 @@ use maud::{Markup, html};
 
 use super::address::PageAddress;
 use super::error::{PageError, PageResult};
-use super::files::preview::FilePreview;
+use super::files::preview::ShownContent;
 use super::layout::{ActionOutcome, MainTab, PageView};
 use super::request::{PageRequest, VolumePlace};
 use super::text_diff::DiffSide;
@@ -134,9 +134,9 @@ async fn render_contents(
 ) -> PageResult<Vec<Markup>> {
     let mut previews = Vec::new();
     for version in versions {
-        previews.push(FilePreview::load(&place.with_path(version.path.clone()), None).await);
+        previews.push(ShownContent::load(&place.with_path(version.path.clone()), None).await);
     }
-    let mut contents: Vec<_> = previews.iter().map(FilePreview::to_markup).collect();
+    let mut contents: Vec<_> = previews.iter().map(ShownContent::to_markup).collect();
     for (index, other) in previews.iter().enumerate().skip(1) {
         if let Some(comparison) = previews[0].compare(other).await? {
             contents[index] = comparison.to_markup(Some(DiffSide::New));
@@ -157,7 +157,7 @@ async fn card(
     let versions = versions_of(conflict);
     let title = html! {
         header {
-            h2.path { @if names_volume { (badge("gray", place.volume.as_str())) } (name(conflict.path.as_bytes())) }
+            h2.path { @if names_volume { (badge("gray", &place.request.volume_name(&place.volume))) } (name(conflict.path.as_bytes())) }
             span.muted { (format_count(versions.len() as u64, "version", "versions")) }
         }
     };
@@ -179,7 +179,7 @@ async fn card(
                         div.about {
                             h3 {
                                 @if version.name.is_empty() { "Version " (index + 1) } @else { "From " (name(&version.name)) }
-                                @if version.path == conflict.path { " " (badge("blue", "Has the name")) }
+                                @if version.path == conflict.path { " " (badge("blue", "Shown now")) }
                             }
                             p.muted { (time(version.time)) ", " (format_bytes(version.size)) }
                         }

@@ -52,7 +52,7 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
         .at(at)
         .with("q", wanted.as_deref().unwrap_or_default());
     let body = html! {
-        (volume_choice(&place.request.volumes()?, &place.volume, "files"))
+        (volume_choice(place.request, "files")?)
         (past_notice(place, at))
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }

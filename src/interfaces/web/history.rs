@@ -49,7 +49,7 @@ async fn describe_versions(
 fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Markup> {
     let pages = [("Timeline", "history"), ("Deleted files", "deleted")];
     Ok(html! {
-        (volume_choice(&place.request.volumes()?, &place.volume, current))
+        (volume_choice(place.request, current)?)
         header.title {
             div {
                 (breadcrumbs(place, current, None))

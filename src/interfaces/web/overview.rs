@@ -108,6 +108,7 @@ fn peer_state(peer: &PeerStatus) -> (&'static str, &'static str) {
     match &*peer.state {
         "connected" => ("green", "Online"),
         "unreachable" => ("gray", "Offline"),
+        _ if peer.path.is_none() => ("gray", "Not connected"),
         _ => ("blue", "Reachable"),
     }
 }
@@ -212,7 +213,7 @@ fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
     html! {
         h2 { "Transfers" }
         @if traffic.paused {
-            p { "This node is paused. " code { "cellfs resume" } " continues." }
+            p { "This node is paused. To continue, run " code { "cellfs node resume" } "." }
         } @else if sending.is_empty() && traffic.receiving.is_none() {
             p.muted { "Nothing is on its way." }
         } @else {

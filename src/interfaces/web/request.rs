@@ -111,8 +111,13 @@ impl PageRequest {
 
     pub(super) fn volume(&self) -> PageResult<VolumeName> {
         let named = self.parsed(("volume", "volume"), VolumeName::from_str)?;
-        let chosen = named.or_else(|| self.grant.volume.clone());
-        Ok(chosen.unwrap_or_else(|| self.gateway.options.volume.clone()))
+        let id_of = |name| self.gateway.files.volume_id(name);
+        let chosen = named.map(id_of).or_else(|| self.grant.volume.clone());
+        Ok(chosen.unwrap_or_else(|| id_of(self.gateway.options.volume.clone())))
+    }
+
+    pub(super) fn volume_name(&self, id: &VolumeName) -> String {
+        self.gateway.files.volume_name(id).into()
     }
 
     /// Returns the place that the request is about, if the session may see it. Without a path, that
@@ -167,9 +172,12 @@ impl VolumePlace<'_> {
     }
 
     /// Returns the last part of the path, or the volume's name for the root.
-    pub(super) fn name(&self) -> &[u8] {
+    pub(super) fn name(&self) -> Vec<u8> {
         let last = self.path.as_bytes().rsplit(|byte| *byte == b'/').next();
-        (last.filter(|it| !it.is_empty())).unwrap_or_else(|| self.volume.as_str().as_bytes())
+        (last.filter(|it| !it.is_empty())).map_or_else(
+            || self.request.volume_name(&self.volume).into(),
+            <[u8]>::to_vec,
+        )
     }
 
     /// Returns the address of a page about this place.

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use maud::{Markup, html};
 
 use super::address::PageAddress;
-use super::request::VolumePlace;
+use super::error::PageResult;
+use super::request::{PageRequest, VolumePlace};
 use crate::base::calendar::format_utc;
-use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 
 /// Returns whether a character is invisible, or can make `exe.txt` look like `txt.exe`.
@@ -114,22 +114,19 @@ pub(super) fn tabs<'a>(
 }
 
 /// Renders links to a page in each volume, unless there is only one.
-pub(super) fn volume_choice(
-    all: &[VolumeName],
-    current: &VolumeName,
-    page: &'static str,
-) -> Markup {
-    html! {
+pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageResult<Markup> {
+    let (all, current) = (&request.volumes()?, &request.volume()?);
+    Ok(html! {
         @if all.iter().any(|it| it != current) {
             nav.volumes aria-label="Volumes" {
                 span.muted { "Volume" }
                 @for volume in all {
                     a href=(PageAddress::new(page).with("volume", volume.as_str()))
-                        aria-current=[(volume == current).then_some("true")] { (volume.as_str()) }
+                        aria-current=[(volume == current).then_some("true")] { (request.volume_name(volume)) }
                 }
             }
         }
-    }
+    })
 }
 
 /// Renders the directories above a place, with links as far as the session may go.

@@ -136,10 +136,30 @@ async fn run_link(
     }
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
+    if matches!(ended, ConnectionEnd::Closed(CloseReason::Duplicate)) {
+        await_replacement(&core, &link).await;
+    }
     drop(guard);
     if let ConnectionEnd::Refused(reason) = ended {
         core.note_refusal(link.node, reason);
     }
+}
+
+/// Waits for the connection that the member has preferred, whose handshake may end later on this side. The
+/// member would count as unreachable in between, and a leader would not ask it.
+async fn await_replacement(core: &PeerContext, link: &Arc<PeerLink>) {
+    let is_current = || {
+        core.link(link.node)
+            .is_some_and(|it| Arc::ptr_eq(&it, link))
+    };
+    let replaced = async {
+        while is_current() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let limit =
+        timeouts::with_round_trips(timeouts::PROMPT_ANSWER, link.conn.rtt().unwrap_or_default());
+    let _perhaps_lost = timeout(limit, replaced).await;
 }
 
 /// Ends each link whose path carries only small packets, so that the next dial finds another path.

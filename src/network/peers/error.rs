@@ -62,11 +62,13 @@ pub enum PeerRefusal {
     IssuerUnreachable,
     /// Too many nodes wait for admission.
     #[error(
-        "too many nodes wait for admission there; admit them (`cellfs members`, `cellfs admit CODE`), wait 15 minutes, or join with a ticket"
+        "too many nodes wait for admission there; admit them (`cellfs node list`, `cellfs node admit CODE`), wait 15 minutes, or join with a ticket"
     )]
     PendingFull,
     /// The pairing code was not admitted in time.
-    #[error("nobody admitted the code in time; join again and run `cellfs admit CODE` on a member")]
+    #[error(
+        "nobody admitted the code in time; join again and run `cellfs node admit CODE` on a member"
+    )]
     NotAdmitted,
     /// Too many unauthenticated connections are open.
     #[error("the other node has too many unauthenticated connections; try again")]
@@ -97,7 +99,7 @@ pub enum PeerRefusal {
 pub enum PeersError {
     /// The cell does not take the secret.
     #[error(
-        "the cell does not accept this secret; use the one that `cellfs secret replace` printed last"
+        "the cell does not accept this secret; use the one that `cellfs node secret replace` printed last"
     )]
     WrongSecret,
     /// A file of the state directory could not be read or written.
@@ -122,7 +124,7 @@ pub enum PeersError {
     },
     /// The key file can be read by others.
     #[error(
-        "{0} can be read by other users; run `chmod 600 {0}`, and if they may have read it, forget this node (`cellfs forget`) and make a new key"
+        "{0} can be read by other users; run `chmod 600 {0}`, and if they may have read it, forget this node (`cellfs node forget`) and make a new key"
     )]
     KeyExposed(PathBuf),
     /// The state directory holds no membership.
@@ -132,7 +134,7 @@ pub enum PeersError {
     )]
     NoCell,
     /// The state directory holds a membership of a cell already.
-    #[error("this node is in cell {0} already; run `cellfs leave` first")]
+    #[error("this node is in cell {0} already; run `cellfs node leave` first")]
     AlreadyMember(NodeId),
     /// This node was the last member and left.
     #[error(
@@ -166,14 +168,14 @@ pub enum PeersError {
     ImpostorOrWrongNode(String),
     /// The joining side did not confirm the code.
     #[error(
-        "the code was not confirmed here; join again and compare the code with `cellfs members` there"
+        "the code was not confirmed here; join again and compare the code with `cellfs node list` there"
     )]
     NotConfirmed,
     /// No pending node has this code.
-    #[error("no node waits with code {0}; `cellfs members` lists those that do")]
+    #[error("no node waits with code {0}; `cellfs node list` lists those that do")]
     NoSuchCode(String),
     /// The node is not a member.
-    #[error("{0} is not a member of this cell; `cellfs members` lists them")]
+    #[error("{0} is not a member of this cell; `cellfs node list` lists them")]
     NoSuchMember(NodeId),
     /// A payload is too large.
     #[error("{what} has {bytes} bytes, the limit is {max}")]
@@ -187,7 +189,7 @@ pub enum PeersError {
     },
     /// A node cannot forget itself.
     #[error(
-        "a node cannot forget itself; run `cellfs leave`, or `cellfs forget` on another member"
+        "a node cannot forget itself; run `cellfs node leave`, or `cellfs node forget` on another member"
     )]
     ForgetSelf,
     /// A read-only member tried to change something.

@@ -75,7 +75,7 @@ fn describe_path(core: &PeerContext, link: &PeerLink) -> PeerPath {
     }
 }
 
-/// A line of `cellfs members`.
+/// A line of `cellfs node list`.
 #[derive(Debug, Clone)]
 pub struct MemberInfo {
     /// The node's id.

@@ -72,6 +72,8 @@ pub enum ReplicationEvent {
         /// Announcements of the node's own heads, and announcements saved by the last run.
         announcements: Vec<HeadAnnouncement>,
     },
+    /// A volume was removed from this node.
+    Removed(VolumeName),
     /// A peer announced a head.
     Announced {
         /// The announcing peer.
@@ -246,6 +248,10 @@ impl ReplicationMachine {
                     self.record_report(cell.me(), head);
                 }
                 out.extend(self.gossip(&shown.volume));
+            }
+            ReplicationEvent::Removed(name) => {
+                self.volumes.remove(&name);
+                out.push(ReplicationEffect::CancelFetch(name));
             }
             ReplicationEvent::Announced { from, head, pack } => {
                 if is_authentic(cell, &head) {

@@ -50,7 +50,7 @@ pub enum RequestKind {
     Consent = byte(11),
     /// A page of the claims on copies.
     Claims = byte(12),
-    /// A message of `cellfs send`.
+    /// A message of `cellfs gossip send`.
     Message = byte(13),
     /// The progress of purges.
     Purges = question(18, 0),

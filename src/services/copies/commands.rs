@@ -32,7 +32,7 @@ pub struct PinCommand {
 }
 command!(PinCommand, "pin" => PinReport, NO_TIMEOUT);
 
-/// The parameters of `cellfs tags`.
+/// The parameters of `cellfs node tags`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagsCommand {
     /// The node's new tags. Absent leaves the tags unchanged.

@@ -139,6 +139,14 @@ pub(crate) struct KeepTables {
     pub(super) eviction_needed: Notify,
 }
 
+impl KeepTables {
+    /// Frees what is known of a removed volume.
+    pub(crate) fn forget(&self, volume: &VolumeName) {
+        lock(&self.volumes).remove(volume);
+        lock(&self.old_versions).remove(volume);
+    }
+}
+
 impl KeepService {
     /// Returns a volume's retention state. The first call reads from disk.
     pub(crate) fn keep_state(&self, v: &Volume) -> VolumeResult<Arc<Mutex<KeepState>>> {

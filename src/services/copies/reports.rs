@@ -151,7 +151,7 @@ pub struct CopiesStatus {
     pub notes: Vec<String>,
 }
 
-/// The answer of `cellfs layout`, `replicas` and `drain`.
+/// The answer of `cellfs copies`, `replicas` and `drain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutReport {
     /// The state of the content.

@@ -31,7 +31,7 @@ const STEP_INTERVAL: Duration = Duration::from_secs(60);
 const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Minimum and maximum bytes per background step.
 const STEP_BYTES_RANGE: (u64, u64) = (4 << 20, 1 << 30);
-/// Bytes per step of `cellfs scrub`.
+/// Bytes per step of `cellfs node scrub`.
 const STEP_BYTES: u64 = 64 << 20;
 
 /// Verifies chunks and packs, and repairs them from other nodes.

@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs watch`.
+//! Declares and serves `cellfs volume watch`.
 
 use std::sync::Arc;
 

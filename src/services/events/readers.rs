@@ -38,21 +38,21 @@ impl EventService {
         Ok((cursor, log.read(cursor, PAGE_ENTRIES_MAX)?))
     }
 
-    /// Answers a query of `cellfs watch`.
+    /// Answers a query of `cellfs volume watch`.
     pub(crate) async fn watch_events(
         self: &Arc<Self>,
         query: EventQuery,
     ) -> CommandResult<EventPage> {
         let _slot = self.state.watchers.try_acquire().map_err(|_| {
             CommandError::failed(format!("the node serves at most {WATCHERS_MAX} watchers"))
-                .hint("end another `cellfs watch`, or use GET /v1/events")
+                .hint("end another `cellfs volume watch`, or use GET /v1/events")
         })?;
         if query.volume.is_some() && query.since.is_none() {
             self.volumes.require(query.volume.clone())?;
         }
         let page = self.next_events(query, None).await;
         page.map_err(|error| match self.stop.is_cancelled() {
-            // With this code, `cellfs watch` waits for the next start.
+            // With this code, `cellfs volume watch` waits for the next start.
             true => CommandError::new(CommandExitCode::Unreachable, "the node is stopping"),
             false => error.into(),
         })

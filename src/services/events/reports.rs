@@ -1,4 +1,4 @@
-//! Events, as `cellfs watch --json` and `GET /v1/events` print them.
+//! Events, as `cellfs volume watch --json` and `GET /v1/events` print them.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub enum EventDetail {
     MemberLost(MemberEvent),
     /// A lost member is reachable again.
     MemberBack(MemberEvent),
-    /// A member's tags, `--keep` policy, release or `cellfs kv` entries changed.
+    /// A member's tags, `--keep` policy, release or `cellfs gossip kv` entries changed.
     MemberState(MemberEvent),
     /// A member's disk is nearly full.
     DiskLow(MemberEvent),

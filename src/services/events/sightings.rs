@@ -30,8 +30,8 @@ impl EventService {
         let sightings = peers.members().into_iter().filter_map(|member| {
             let departure = match member.state {
                 MemberState::Pending { .. } => return None,
-                MemberState::Left => Some("it left with `cellfs leave`"),
-                MemberState::Forgotten => Some("a member removed it with `cellfs forget`"),
+                MemberState::Left => Some("it left with `cellfs node leave`"),
+                MemberState::Forgotten => Some("a member removed it with `cellfs node forget`"),
                 MemberState::Us | MemberState::Alive | MemberState::Unreachable => None,
             };
             let mut state = states.remove(&member.node).unwrap_or_default();

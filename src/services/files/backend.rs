@@ -30,6 +30,16 @@ pub(super) trait FilesBackend: Send + Sync {
     /// Lists the volumes on this node.
     fn list_volumes(&self) -> Vec<VolumeName>;
 
+    /// Returns the id of the volume that has a name.
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        name
+    }
+
+    /// Returns the name of the volume that has an id.
+    fn volume_name(&self, id: &VolumeName) -> VolumeName {
+        id.clone()
+    }
+
     /// Fails if the node takes no writes, or the level exceeds the cell.
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
 

@@ -97,6 +97,9 @@ impl FilesStore {
         if self.volumes.stores(name) {
             return Ok(());
         }
+        if self.roles.is_removed(name) {
+            return Err(FilesError::NoVolume(name.clone()));
+        }
         let hosts = self.roles.hosts_of(name);
         let is_reachable = hosts.iter().any(|it| it.connected);
         let mut names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
@@ -164,6 +167,14 @@ impl FilesBackend for Arc<FilesStore> {
 
     fn list_volumes(&self) -> Vec<VolumeName> {
         Vec::from_iter(self.volumes.all().iter().map(|it| it.name().clone()))
+    }
+
+    fn volume_id(&self, name: VolumeName) -> VolumeName {
+        self.volumes.id_of(name)
+    }
+
+    fn volume_name(&self, id: &VolumeName) -> VolumeName {
+        self.volumes.name_of(id)
     }
 
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()> {
@@ -245,7 +256,10 @@ impl FilesBackend for Arc<FilesStore> {
     ) -> FilesResult<()> {
         match subject {
             FilesSubject::Path(path) => self.leaders.catch_up((volume, path), timeout).await?,
-            FilesSubject::Object(_) => drop(self.objects.catch_up_with_catalogs().await),
+            FilesSubject::Object(_) => {
+                self.objects.catch_up_with_catalogs().await;
+                self.leaders.check_in_office()?;
+            }
         }
         Ok(())
     }

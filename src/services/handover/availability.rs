@@ -86,7 +86,7 @@ fn describe_unavailable((count, example): (u64, String)) -> String {
         0 | 1 => String::new(),
         _ => format!(" and {} more", count - 1),
     };
-    format!("no reachable node has all of: {example}{more}; see: cellfs members")
+    format!("no reachable node has all of: {example}{more}; see: cellfs node list")
 }
 
 impl AvailabilityCheck {
@@ -252,7 +252,7 @@ impl AvailabilityCheck {
             ];
             for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {
                 yellow.push(format!(
-                    "volume {name}: large files and objects {what}: {count}; see: cellfs where . --volume {name}"
+                    "volume {name}: large files and objects {what}: {count}; see: cellfs info . --volume {name}"
                 ));
             }
         }

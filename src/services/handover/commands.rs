@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs drain`, `leave` and `forget`.
+//! Declares and serves `cellfs node drain`, `leave` and `forget`.
 
 use std::sync::Arc;
 
@@ -91,7 +91,7 @@ impl HandoverService {
                     return CommandError::failed(format!("the drain of {name} was cancelled"));
                 }
                 let hint = format!(
-                    "the drain goes on when it can; to stop it: cellfs drain {} --cancel",
+                    "the drain goes on when it can; to stop it: cellfs node drain {} --cancel",
                     this.members.argument_for(subject)
                 );
                 CommandError::failed(format!("{name} cannot finish draining now: {why}")).hint(hint)

@@ -1,4 +1,4 @@
-//! Serves `cellfs forget`, which removes a member without a handover.
+//! Serves `cellfs node forget`, which removes a member without a handover.
 
 use super::HandoverService;
 use crate::base::id::NodeId;

@@ -134,7 +134,7 @@ impl ContentGiver {
                 (WaitVerdict::Stuck, None) => {
                     return Err(format!(
                         "{name} is unreachable, so nobody knows what it holds; start it, or give its \
-                         content up with `cellfs forget {}`",
+                         content up with `cellfs node forget {}`",
                         self.members.argument_for(subject)
                     ));
                 }

@@ -1,6 +1,6 @@
 //! Retains the cached copies that have become the last ones, because a member has gone.
 //!
-//! A node caches a copy on the strength of promises. `cellfs forget` and `cellfs leave --force` void
+//! A node caches a copy on the strength of promises. `cellfs node forget` and `cellfs node leave --force` void
 //! those, and do not list content as lost that a cache still has.
 //!
 //! Invariant: a departure enters the file `departed-members`, one id a line, only after a complete

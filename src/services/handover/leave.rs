@@ -17,10 +17,10 @@ use crate::services::roles::RoleService;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::{MountedFolders, VolumeService};
 
-/// Explains why the last member must confirm `cellfs leave`.
+/// Explains why the last member must confirm `cellfs node leave`.
 pub(crate) const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
-const FORCE_HINT: &str = "`cellfs leave --force` lists what is lost, and leaves anyway";
+const FORCE_HINT: &str = "`cellfs node leave --force` lists what is lost, and leaves anyway";
 /// How long all members may stay silent about the settings, as in a short outage.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -162,7 +162,7 @@ impl LeaveService {
         let members = self.members.others();
         if members.is_empty() {
             return Err(CommandError::failed(LAST_MEMBER).hint(
-                "`cellfs leave --force` confirms; `cellfs umount --all` only stops the node",
+                "`cellfs node leave --force` confirms; `cellfs umount --all` only stops the node",
             ));
         }
         if !self.members.is_read_only && members.iter().all(|it| it.read_only) {

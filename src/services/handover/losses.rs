@@ -1,5 +1,5 @@
-//! Lists what the cell loses if a node goes without a handover, for `cellfs forget` and
-//! `cellfs leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
+//! Lists what the cell loses if a node goes without a handover, for `cellfs node forget` and
+//! `cellfs node leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ fn describe_local_paths(volume: &Volume) -> Option<String> {
             volume.name(),
             format_count(count as u64, "local path", "local paths"),
         );
-        format!("volume {name}: no other member gets its {paths}; `cellfs export` copies them out")
+        format!("volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out")
     })
 }
 

@@ -81,7 +81,7 @@ pub(crate) struct ContentGiver {
 /// The node's state for its handover.
 #[derive(Debug, Default)]
 pub(crate) struct HandoverState {
-    /// Set when `cellfs leave` begins. A copy may have rotted since a drain got its promise.
+    /// Set when `cellfs node leave` begins. A copy may have rotted since a drain got its promise.
     pub(super) needs_new_promises: AtomicBool,
     pub(super) wake: Notify,
     /// When a command last asked for the state.
@@ -155,8 +155,7 @@ impl HandoverPass<'_> {
             match listed.await {
                 Ok((mut copies, local_history)) => {
                     if let Some(line) = local_history {
-                        let why =
-                            "no other member can take them; `cellfs export --at` saves a state";
+                        let why = "no other member can take them; `cellfs volume export --at` saves a state";
                         self.note((why.to_owned(), false), || line);
                     }
                     let handed = lock(self.handed);
@@ -213,7 +212,7 @@ impl HandoverPass<'_> {
         }
         let cause = match self.service.members.predates_inventory(peer) {
             true => "it runs an older release, so upgrade it",
-            false => "the link may be down, or this node's copy damaged (cellfs scrub)",
+            false => "the link may be down, or this node's copy damaged (cellfs node scrub)",
         };
         let name = self.service.members.name_of(peer);
         Err((format!("{name} receives nothing: {cause}"), true))
@@ -281,7 +280,7 @@ impl HandoverPass<'_> {
                 (None, None) => {
                     let why = match (damaged, node.roles.volume_hosts(name)) {
                         (Some(peer), _) => {
-                            format!("{peer} has damaged packs; see `cellfs scrub` there")
+                            format!("{peer} has damaged packs; see `cellfs node scrub` there")
                         }
                         (None, Some(_)) => format!(
                             "no member that stays stores it (choose one with `cellfs volume create \

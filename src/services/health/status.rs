@@ -64,7 +64,7 @@ impl HealthService {
         self.roles.is_draining(self.members.id()).then(|| {
             let name = self.members.argument_for(self.members.id());
             format!(
-                "this node is draining and keeps no large content; undo: cellfs drain {name} --cancel"
+                "this node is draining and keeps no large content; undo: cellfs node drain {name} --cancel"
             )
         })
     }
@@ -200,7 +200,9 @@ impl HealthService {
         let all = clocks.chain(full).chain(troubles).chain(damaged);
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings().lines()));
         let unopened = self.volumes.open_failures().clone();
-        let all = all.chain(unopened.into_values());
+        let all = all
+            .chain(unopened.into_values())
+            .chain(self.volumes.describe_removed());
         all.chain(hidden).chain(aside).collect()
     }
 

@@ -1,4 +1,4 @@
-//! Serves `cellfs pause`, `resume` and `limit`, and asks the members what they have yet to receive.
+//! Serves `cellfs node pause`, `resume` and `limit`, and asks the members what they have yet to receive.
 //!
 //! Members are asked on demand, so an idle cell sends nothing. Threads: the runtime.
 

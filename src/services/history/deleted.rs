@@ -3,7 +3,7 @@
 //! Threads: a blocking thread of the runtime.
 
 use super::commands::{DeletedFilesCommand, RestoreCommand};
-use super::reports::{ChangeReport, DeletedDirectory, DeletedFile, DeletedFiles};
+use super::reports::{ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile};
 use super::{HistoryService, use_current_name};
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
@@ -50,7 +50,7 @@ impl HistoryService {
             let author = file.author.map(|(node, name)| (node.to_string(), name));
             let (node, mut name) = author.unwrap_or_default();
             use_current_name(&mut name, &node, &names);
-            DeletedFile {
+            RestorableFile {
                 expired: !purged
                     && (file.size.is_none() || matches!(refusal, Some(VolumeError::Expired))),
                 purged,

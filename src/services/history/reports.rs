@@ -45,7 +45,7 @@ pub struct DeletedFiles {
     /// The volume's name.
     pub volume: String,
     /// The files, newest first.
-    pub files: Vec<DeletedFile>,
+    pub files: Vec<RestorableFile>,
     /// Whether there are further files, beyond the limit or the size of an answer.
     pub more: bool,
     /// The topmost deleted directory that held the first file.
@@ -55,7 +55,7 @@ pub struct DeletedFiles {
 
 /// A deleted file, as it was last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletedFile {
+pub struct RestorableFile {
     /// The path at the time of the deletion.
     pub path: VolumePath,
     /// The size in bytes. Null if the content is gone and its size with it.
@@ -174,7 +174,7 @@ impl SkipReason {
         match self {
             Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
             Self::Local => "copy the old version from .cellfs/at, or remove the local entry first",
-            Self::Unavailable => "start a node that had the version: cellfs members",
+            Self::Unavailable => "start a node that had the version: cellfs node list",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs sync`, `locate`, `object rm` and `add --on`.
+//! Declares and serves `cellfs sync`, `locate`, `object rm` and `add --level`.
 
 use std::sync::Arc;
 

@@ -303,7 +303,7 @@ impl LevelService {
         }
         let what = format!("the level asks for {count} nodes, but the cell has {members}");
         Err(CommandError::usage(what)
-            .hint("use quorum, all or a smaller number; `cellfs members` lists the nodes"))
+            .hint("use quorum, all or a smaller number; `cellfs node list` lists the nodes"))
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::LevelService;
 use super::counting::ReplicaState;
-use super::wire::{ReplicaClaim, ReplicaItem};
+use super::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::timeouts;
 use crate::control::failure::CommandResult;
@@ -22,9 +22,25 @@ impl LevelService {
         command: CreateVolumeCommand,
     ) -> CommandResult<VolumeHostsReport> {
         let (name, nodes) = (command.name, &command.nodes);
-        let report = (self.volumes.create_volume(name, nodes, command.private)).await?;
+        let mut report = (self.volumes.create_volume(name, nodes, command.private)).await?;
         self.await_hosts(&report.name).await;
+        report.name = self.volumes.name_of(&report.name);
         Ok(report)
+    }
+
+    /// Returns whether some members are connected, and each says that a volume has no commit.
+    pub(crate) async fn is_empty_everywhere(&self, volume: &VolumeName) -> bool {
+        let request = &VersionRequest {
+            volume: volume.clone(),
+            path: Vec::new(),
+        };
+        let ask = |host| async move {
+            let version = timeout(timeouts::PROMPT_ANSWER, self.members.call(host, request)).await;
+            matches!(version, Ok(Ok(it)) if it.heads.is_empty())
+                && self.roles.hosts_volume(host, volume)
+        };
+        let answers = join_all(self.members.connected().into_iter().map(ask)).await;
+        !answers.is_empty() && !answers.contains(&false)
     }
 
     /// Waits briefly until the connected hosts have a volume. Slower hosts open the volume later.

@@ -1,4 +1,4 @@
-//! Serves `cellfs object rm` and `cellfs add --on`, which wait for a level.
+//! Serves `cellfs object remove` and `cellfs object add --level`, which wait for a level.
 
 use std::sync::Arc;
 

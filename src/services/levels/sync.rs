@@ -30,6 +30,7 @@ impl LevelService {
     ) -> CommandResult<ReplicaReport> {
         let deadline = Instant::now() + what.demand.timeout;
         let volume = self.volumes.require(what.of.volume)?;
+        self.volumes.refuse_if_removed(volume.name())?;
         self.check_level(what.demand.level)?;
         let claim = self.blocking(move |service| list_writes(service, &volume, &what.of.path));
         let (claim, level) = (claim.await?, what.demand.level);
@@ -77,7 +78,7 @@ fn require_replicated(
     if let Some(local) = local_paths::local_ancestor(volume, path)? {
         let what = format!("{path} is local: it stays on this node, and has no second copy");
         return Err(CommandError::failed(what).hint(format!(
-            "to share it, move it to a name that .cellfsignore does not list; see: cellfs why {}",
+            "to share it, move it to a name that .cellfsignore does not list; see: cellfs info {}",
             local.for_shell()
         )));
     }

@@ -79,7 +79,7 @@ impl MemberService {
                 PeersError::Refused(PeerRefusal::VoidCertificate) if has_secret => {
                     let cell = self.options.state.join("cell");
                     return Err(CommandError::refused(REPLACED_SECRET).hint(format!(
-                        "remove {}, and start with the secret that `cellfs secret replace` printed last; the files are kept",
+                        "remove {}, and start with the secret that `cellfs node secret replace` printed last; the files are kept",
                         cell.display()
                     )));
                 }
@@ -135,7 +135,7 @@ impl MemberService {
             "--join names another cell than the one in {}",
             self.options.state.display()
         ))
-        .hint("use another state directory with --state DIR, or first run `cellfs leave`")
+        .hint("use another state directory with --state DIR, or first run `cellfs node leave`")
     }
 
     /// Replaces the background task, so that repeated commands do not add up.

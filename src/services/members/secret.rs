@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs secret replace`, and tells of a secret that is outdated.
+//! Declares and serves `cellfs node secret replace`, and tells of a secret that is outdated.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ impl MemberService {
     pub(crate) fn describe_replaced_secret(&self) -> Option<String> {
         let is_valid = self.peers()?.secret_keys().contains(&self.secret_key?);
         let warning = "the secret in this node's settings has been replaced, so a new node cannot join \
-                       with it; use the one that `cellfs secret replace` printed last";
+                       with it; use the one that `cellfs node secret replace` printed last";
         (!is_valid).then(|| warning.to_owned())
     }
 }

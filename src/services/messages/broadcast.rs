@@ -1,4 +1,4 @@
-//! Serves `cellfs send` and `cellfs receive`. Threads: the runtime.
+//! Serves `cellfs gossip send` and `cellfs gossip receive`. Threads: the runtime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl MessageService {
         limits::check_message(&tag, body.len()).map_err(CommandError::usage)?;
         let mut others = current_members(peers);
         others.retain(|member| member.node != peers.node());
-        let hint = "`cellfs members` lists the members and their state";
+        let hint = "`cellfs node list` lists the members and their state";
         if peers.connected().is_empty() {
             let what = "the message was not sent, because no other member is connected";
             return Err(CommandError::failed(what).hint(hint));
@@ -128,7 +128,7 @@ impl MessageService {
         tag: Option<&str>,
         since: Option<MessageCursor>,
     ) -> CommandResult<MessagePage> {
-        // With this code, `cellfs receive` waits for the next start.
+        // With this code, `cellfs gossip receive` waits for the next start.
         let absent = || CommandError::new(CommandExitCode::Unreachable, "the node is not running");
         let peers = self.members.peers().filter(|_| !self.stop.is_cancelled());
         let generation = peers.map(|_| self.state.run).ok_or_else(absent)?;

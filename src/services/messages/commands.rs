@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs kv`, `send` and `receive`. Bodies are base64.
+//! Declares and serves `cellfs gossip kv`, `send` and `receive`. Bodies are base64.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

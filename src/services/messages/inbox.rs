@@ -1,4 +1,4 @@
-//! The recent broadcasts that a node holds for `cellfs receive`, in memory.
+//! The recent broadcasts that a node holds for `cellfs gossip receive`, in memory.
 //!
 //! Invariants: a broadcast enters once, however often it arrives. A reader that is too slow gets an
 //! error, never a silent gap. Pure logic.

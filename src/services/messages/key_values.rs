@@ -1,4 +1,4 @@
-//! The entries of `cellfs kv`: each node's own keys and values, gossiped to all members.
+//! The entries of `cellfs gossip kv`: each node's own keys and values, gossiped to all members.
 //!
 //! Invariant: an entry is durable in `kv.json` before it is gossiped. The file is the only copy of
 //! the entries beside the gossiped state.
@@ -54,7 +54,7 @@ impl MessageService {
         if let Err(error) = published {
             tracing::warn!(
                 why = error.what,
-                "this node's `cellfs kv` entries are not gossiped"
+                "this node's `cellfs gossip kv` entries are not gossiped"
             );
         }
     }

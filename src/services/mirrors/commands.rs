@@ -167,9 +167,7 @@ impl MirrorService {
         request: AddMirrorCommand,
     ) -> CommandResult<MirrorChange> {
         crate::base::git_program::require_git()?;
-        let volume = request
-            .volume
-            .unwrap_or_else(|| self.options.volume.clone());
+        let volume = request.volume.unwrap_or_else(|| self.volumes.default_id());
         let is_secret_given = request.secret.is_some();
         let setting = MirrorSetting {
             volume,

@@ -1,4 +1,4 @@
-//! Serves single chunks of large files to `cellfs export`, and fetches them if necessary.
+//! Serves single chunks of large files to `cellfs volume export`, and fetches them if necessary.
 //!
 //! Invariant: a served chunk is verified, even if a container has it. All functions block.
 

@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs add`, `get` and `object`, and the reads of `cellfs export`.
+//! Declares and serves `cellfs object add`, `get` and `object`, and the reads of `cellfs volume export`.
 
 use std::sync::Arc;
 

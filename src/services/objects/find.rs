@@ -95,7 +95,7 @@ fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
         "{id} is not in volume {} of this node; {why}",
         volume.name()
     );
-    CommandError::failed(what).hint("cellfs members shows who is connected")
+    CommandError::failed(what).hint("cellfs node list shows who is connected")
 }
 
 /// Reads and verifies a local git object.

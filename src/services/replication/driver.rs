@@ -251,6 +251,16 @@ impl ReplicationDriver<'_> {
                     self.sweep();
                 }
             }
+            ReplicatorMessage::Removed(name) => {
+                let key = format!("{GOSSIP_KEY}{name}");
+                if let Some(Err(error)) =
+                    self.service.members.peers().map(|it| it.delete_state(&key))
+                {
+                    tracing::warn!(%error, "cannot withdraw the heads of a removed volume");
+                }
+                lock(&self.service.state.behind).remove(&name);
+                self.dispatch(ReplicationEvent::Removed(name));
+            }
             ReplicatorMessage::Fetched {
                 volume,
                 number,

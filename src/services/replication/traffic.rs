@@ -21,7 +21,7 @@ const STALL_TIME: Duration = Duration::from_secs(300);
 
 /// The status warning and the health reason of a paused node.
 pub(crate) const PAUSE_WARNING: &str =
-    "this node is paused and exchanges nothing with other nodes; run: cellfs resume";
+    "this node is paused and exchanges nothing with other nodes; run: cellfs node resume";
 
 /// For each volume whose fetches fail without progress: since when, and the latest peer and cause.
 #[derive(Debug, Default)]

@@ -170,7 +170,7 @@ impl ClockWatch {
         }
         let remedy = match (self.members.others().is_empty(), is_command) {
             (true, true) => return Ok(()),
-            (true, false) => "run cellfs gc",
+            (true, false) => "run cellfs node gc",
             (false, _) => "start another member",
         };
         Err(format!(

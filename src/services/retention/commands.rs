@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs retention`, `purge` and `gc`.
+//! Declares and serves `cellfs volume retention`, `purge` and `gc`.
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
@@ -119,7 +119,8 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
         }
         _ => return Ok(()),
     };
-    Err(CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d --history"))
+    Err(CommandError::usage(why)
+        .hint("for example: cellfs volume retention --keep-within 30d --history"))
 }
 
 impl RetentionService {
@@ -146,7 +147,8 @@ impl RetentionService {
             Some(PolicyChange::KeepAll) => None,
             Some(PolicyChange::Set(policy)) => {
                 policy.check().map_err(|why| {
-                    CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d")
+                    CommandError::usage(why)
+                        .hint("for example: cellfs volume retention --keep-within 30d")
                 })?;
                 check_history(&policy, request.history.as_deref())?;
                 self.presence.require_support("set a policy").await?;

@@ -7,7 +7,7 @@
 //! Invariant: nothing is deleted unless every connected member has answered. Tasks: one, with disk
 //! access on blocking threads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
 use crate::services::copies::pass_trigger::PassTrigger;
 use crate::services::copies::placement::PlacementService;
-use crate::services::inventory::InventoryService;
+use crate::services::inventory::{InventoryItem, InventoryService};
 use crate::services::members::MemberService;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::VolumeService;
@@ -234,6 +234,7 @@ impl ExpiryService {
                 let why = "some of the content is in use on this node";
                 report.blocked.get_or_insert_with(|| why.to_owned());
             }
+            log_deletions(volume, survey, files, &deleted.iter().copied().collect());
             self.transfers.unkeep(volume.name(), deleted);
             self.passes.request_pass();
         }
@@ -243,6 +244,31 @@ impl ExpiryService {
         }
         report.freed.bytes = before.saturating_sub(disk_use());
         Ok(())
+    }
+}
+
+/// Writes a line with the path of each of `files` that has a head in `deleted`.
+fn log_deletions(
+    volume: &Volume,
+    survey: &ContentSurvey,
+    files: &[Sha256],
+    deleted: &HashSet<Oid>,
+) {
+    for (sha256, content) in files
+        .iter()
+        .filter_map(|it| survey.contents.get_key_value(it))
+    {
+        if let Some(head) = content.heads.iter().find(|it| deleted.contains(*it)) {
+            let item = InventoryItem {
+                file: content.file,
+                deleted: content.deleted.clone(),
+                ..InventoryItem::new(volume, content.kind, *sha256, Some(*head))
+            };
+            tracing::info!(
+                "the retention policy has deleted from {}",
+                item.describe(volume)
+            );
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Serves `cellfs gc`.
+//! Serves `cellfs node gc`.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -33,7 +33,7 @@ fn count(writers: usize, absent: &[&str], argument: impl FnOnce() -> String) -> 
     Err(format!(
         "a cut of the history needs the consent of a majority of the members that may write \
          ({needed} of {writers}), and {names} {verb} not connected. If a member is gone for good, \
-         run: cellfs forget {example}"
+         run: cellfs node forget {example}"
     ))
 }
 
@@ -47,6 +47,6 @@ mod tests {
         assert!(passes(1, 0) && passes(2, 0) && passes(3, 1) && passes(5, 2));
         assert!(!passes(2, 1) && !passes(3, 2) && !passes(4, 2));
         let why = count(2, &["laptop"], || "0a1b".to_owned()).unwrap_err();
-        assert!(why.contains("(2 of 2)") && why.ends_with("cellfs forget 0a1b"));
+        assert!(why.contains("(2 of 2)") && why.ends_with("cellfs node forget 0a1b"));
     }
 }

@@ -282,7 +282,7 @@ impl PresenceTracker {
                     names.join(", ")
                 );
                 return Err(CommandError::failed(what)
-                    .hint("upgrade and start them, or remove them with: cellfs forget NODE"));
+                    .hint("upgrade and start them, or remove them with: cellfs node forget NODE"));
             }
             tokio::time::sleep(GOSSIP_POLL).await;
         }

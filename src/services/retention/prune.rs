@@ -50,7 +50,7 @@ fn warn_of_unfinished_purges(volume: &Volume, removals: &HistoryRemovals) {
     let warning = unfinished.map(|(_, order)| {
         format!(
             "this node keeps commits that the other nodes have cut, with versions of the purged \
-             path {} that those nodes could not list. Run the same cellfs purge on this node",
+             path {} that those nodes could not list. Run the same cellfs volume purge on this node",
             String::from_utf8_lossy(&order.label)
         )
     });

@@ -1,4 +1,4 @@
-//! The handler of `cellfs purge`.
+//! The handler of `cellfs volume purge`.
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
@@ -166,7 +166,7 @@ impl PurgeService {
                 .find(|it| removals.extended_by(it).is_none())
                 .map(|it| it.to);
             self.pruner.remove_objects(&volume).await.map_err(|error| {
-                error.hint("the purge is recorded, and the node tries again; `cellfs purge` shows its progress")
+                error.hint("the purge is recorded, and the node tries again; `cellfs volume purge` shows its progress")
             })?;
             report.purges = self.tracker.list_purges(&volume, latest.as_slice()).await?;
         }
@@ -254,7 +254,7 @@ impl PurgeService {
             let id = Cid::File(sha256.0);
             let what =
                 format!("nothing was purged: content of {path} is also stored by id, as {id}");
-            let hint = format!("delete that object first: cellfs object rm {id}");
+            let hint = format!("delete that object first: cellfs object remove {id}");
             return Err(CommandError::failed(what).hint(hint));
         }
         Ok(())
@@ -282,7 +282,7 @@ impl PurgeService {
             names.join(", ")
         );
         Err(CommandError::failed(what).hint(
-            "start them and let them sync, upgrade them, or remove them with: cellfs forget NODE",
+            "start them and let them sync, upgrade them, or remove them with: cellfs node forget NODE",
         ))
     }
 }

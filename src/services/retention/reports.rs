@@ -1,4 +1,4 @@
-//! The reports of `cellfs retention`, `purge` and `gc`.
+//! The reports of `cellfs volume retention`, `purge` and `gc`.
 
 use serde::{Deserialize, Serialize};
 

@@ -13,6 +13,8 @@ use crate::network::peers::MemberInfo;
 use crate::services::members::find_member;
 
 pub(crate) const SETTING_PREFIX: &str = "hosts/";
+/// A removed volume has a setting below this prefix, and no hosts.
+pub(crate) const REMOVED_PREFIX: &str = "removed-volumes/";
 
 /// The value of a volume's setting, as JSON.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -50,7 +52,7 @@ pub(crate) fn require_reachable_host(
         names.join(", ")
     );
     Err(CommandError::failed(what)
-        .hint("start one of them, or give the volume's content up with: cellfs forget NODE"))
+        .hint("start one of them, or give the volume's content up with: cellfs node forget NODE"))
 }
 
 impl RoleService {
@@ -72,8 +74,16 @@ impl RoleService {
             .is_some()
     }
 
+    pub(crate) fn is_removed(&self, volume: &VolumeName) -> bool {
+        let key = format!("{REMOVED_PREFIX}{volume}");
+        self.settings.current().get(&key).is_some()
+    }
+
     /// Returns whether a member is to store a volume.
     pub(crate) fn hosts_volume(&self, node: NodeId, volume: &VolumeName) -> bool {
+        if self.is_removed(volume) {
+            return false;
+        }
         self.volume_hosts(volume).is_none_or(|hosts| {
             let tags = match node == self.members.id() {
                 true => self.tags.own().into_iter().collect(),
@@ -108,6 +118,7 @@ impl RoleService {
         settings
             .list(SETTING_PREFIX)
             .filter_map(|(name, _)| name.parse().ok())
+            .filter(|name| !self.is_removed(name))
             .collect()
     }
 

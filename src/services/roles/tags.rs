@@ -85,7 +85,7 @@ impl NodeTags {
     /// Replaces the node's tags. Blocking.
     pub(crate) fn set(&self, tags: Vec<String>) -> CommandResult<()> {
         let usage =
-            |why| CommandError::usage(why).hint("for example: cellfs tags --set ssd,berlin");
+            |why| CommandError::usage(why).hint("for example: cellfs node tags --set ssd,berlin");
         if let Some(why) = tags.iter().find_map(|t| validation_error(t)) {
             return Err(usage(why));
         }

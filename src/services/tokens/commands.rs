@@ -118,8 +118,8 @@ impl TokenService {
             if command.write {
                 this.members.refuse_if_read_only()?;
             }
-            let volume = command.volume.as_ref().unwrap_or(&this.options.volume);
-            this.url(volume, command.write, command.host.as_deref())
+            let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
+            this.url(&volume, command.write, command.host.as_deref())
         });
     }
 
@@ -130,9 +130,7 @@ impl TokenService {
         let name = request.name;
         AccessGrant::check_name(&name).map_err(CommandError::usage)?;
         let secret = format_secret(&random_bytes()?);
-        let volume = request
-            .volume
-            .unwrap_or_else(|| self.options.volume.clone());
+        let volume = request.volume.unwrap_or_else(|| self.volumes.default_id());
         let volume = (!request.all_volumes).then_some(volume);
         let created = now_s();
         let record = TokenRecord {
@@ -146,7 +144,7 @@ impl TokenService {
                 .map(|s| created.saturating_add_unsigned(s)),
         };
         let taken = CommandError::failed(format!("there is a token {name} already")).hint(format!(
-            "choose another name, or run: cellfs token revoke {name}"
+            "choose another name, or run: cellfs token remove {name}"
         ));
         let insert = move |old: Option<&[u8]>| match old.map(TokenRecord::decode) {
             None => Ok(Some(record.encode())),
@@ -245,7 +243,7 @@ impl TokenService {
             (None, Some(public)) => public.with_credentials(&credentials),
             _ => (self.base_url(host)?).replacen("://", &format!("://{credentials}@"), 1),
         };
-        Ok(format!("{base}/{volume}.git"))
+        Ok(format!("{base}/{}.git", self.volumes.name_of(volume)))
     }
 
     /// Returns the start of the URLs that reach this node, without a slash at the end.

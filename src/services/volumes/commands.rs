@@ -72,6 +72,9 @@ impl VolumeService {
         table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
         table.add_blocking(self, Self::default_branch);
         table.add_blocking(self, Self::ignored);
+        table.add(self, Self::rename);
+        let this = self.clone();
+        table.resolve_volumes_with(move |name| this.id_of(name));
     }
 
     pub(crate) fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
@@ -96,7 +99,14 @@ impl VolumeService {
                 }),
             }
         }
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        for summary in &mut all {
+            let id: VolumeName = summary.name.parse().map_err(CommandError::bug)?;
+            summary.renamed_to = Some(self.name_of(&id))
+                .filter(|it| *it != id)
+                .map(String::from);
+            summary.removed = self.roles.is_removed(&id);
+        }
+        all.sort_by(|a, b| a.shown_name().cmp(b.shown_name()));
         Ok(all)
     }
 
@@ -121,7 +131,7 @@ impl VolumeService {
                         "cannot make {branch} the default branch of volume {name}: {why}"
                     ))
                     .hint(format!(
-                        "list the branches: git ls-remote --heads \"$(cellfs url --volume {name})\""
+                        "list the branches: git ls-remote --heads \"$(cellfs volume url --volume {name})\""
                     ))
                 })?;
         }
@@ -136,8 +146,9 @@ impl VolumeService {
         private: bool,
     ) -> CommandResult<VolumeHostsReport> {
         self.members.refuse_if_read_only()?;
+        let hosts = self.roles.parse_hosts(selection, private)?;
+        let name = self.choose_id(name).await?;
         if !selection.is_empty() {
-            let hosts = self.roles.parse_hosts(selection, private)?;
             require_reachable_host(&self.roles, &name)?;
             let value = hosts
                 .map(|it| serde_json::to_vec(&it))
@@ -182,7 +193,7 @@ pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
             .map(|table| table.default.replacen(BRANCHES, "", 1)),
         view: view.commit.map(|id| id.to_string()),
         error: table.err().map(|error| error.to_string()),
-        nodes: None,
+        ..VolumeSummary::default()
     }
 }
 

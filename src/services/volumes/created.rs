@@ -33,6 +33,12 @@ impl VolumeService {
         Ok(is_new)
     }
 
+    /// Returns whether the settings name a volume.
+    pub(super) fn is_created(&self, id: &VolumeName) -> bool {
+        let key = format!("{SETTING_PREFIX}{id}");
+        self.settings.current().get(&key).is_some() || self.roles.volume_hosts(id).is_some()
+    }
+
     /// Returns the created volumes that this node is to store, and has not opened.
     fn list_unopened(&self) -> BTreeSet<VolumeName> {
         let settings = self.settings.current();

@@ -1,5 +1,5 @@
 //! Index from SHA-256 to manifest, for the large files of a volume: files in the mounted folder,
-//! git-lfs uploads, and files stored with `cellfs add`.
+//! git-lfs uploads, and files stored with `cellfs object add`.
 //!
 //! Content lives in the chunk store. Manifests are git objects, possibly unreferenced by any
 //! commit. `lfs/heads` persists the index.

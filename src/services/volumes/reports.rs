@@ -82,8 +82,14 @@ pub struct VolumeHostsReport {
 /// One line of `cellfs volume list`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSummary {
-    /// The volume's name.
+    /// The volume's id, which is its first name.
     pub name: String,
+    /// The volume's name; absent if that is the id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renamed_to: Option<String>,
+    /// Whether this node keeps the volume although it was removed; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
     /// The short name of the default branch; null if the volume cannot be opened.
     pub default_branch: Option<String>,
     /// The commit that the folder shows; null while the volume is empty.
@@ -93,4 +99,12 @@ pub struct VolumeSummary {
     /// The names of the nodes that store the volume; absent if all do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<Vec<String>>,
+}
+
+impl VolumeSummary {
+    /// Returns the name that users know the volume by.
+    #[must_use]
+    pub fn shown_name(&self) -> &str {
+        self.renamed_to.as_ref().unwrap_or(&self.name)
+    }
 }

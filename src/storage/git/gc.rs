@@ -1,4 +1,4 @@
-//! Implements `cellfs gc`: rewrites a repository into a single well-compressed pack.
+//! Implements `cellfs node gc`: rewrites a repository into a single well-compressed pack.
 //!
 //! Invariant: no object is deleted. The new pack includes unreachable objects, so gc needs no
 //! knowledge of heads, journals, running pushes or fetches. An old pack is removed only after a

@@ -36,7 +36,7 @@ pub enum ObjectError {
     /// A referenced object is not in the store.
     #[error("object {0} is missing")]
     Missing(Oid),
-    /// The object is a blob that `cellfs purge` has erased.
+    /// The object is a blob that `cellfs volume purge` has erased.
     #[error("the content was purged (blob {0})")]
     Purged(Oid),
     /// The object is malformed or of the wrong kind.

@@ -155,7 +155,7 @@ pub(in crate::volume) fn keep_temporary_files_local(
     if !kept.is_empty() {
         let text = format!(
             "a crash interrupted a save, so these temporary files stay on this node: {:.200}; \
-             `cellfs ignore` lists their paths",
+             `cellfs volume ignore` lists their paths",
             kept.join(", ")
         );
         volume.warnings().set("interrupted save", Some(text));

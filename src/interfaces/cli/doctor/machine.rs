@@ -107,7 +107,7 @@ pub(super) fn check_disk(state: &Path) -> Finding {
     };
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let message = format!("{} free for {}", format_bytes(free), state.display());
-    let fix = "make room, for example with `cellfs gc` or `cellfs drop PATH`";
+    let fix = "make room, for example with `cellfs node gc` or `cellfs copies drop PATH`";
     match free {
         _ if disk.f_files > 0 && disk.f_favail == 0 => {
             Finding::red("disk", message + ", but no inode", fix)

@@ -72,7 +72,7 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
         // A node of an earlier release does not know the command.
         let mut report = client.call(&TrafficCommand::Progress).unwrap_or_default();
         if report.paused {
-            return Err(CommandError::failed("this node is paused").hint("run: cellfs resume"));
+            return Err(CommandError::failed("this node is paused").hint("run: cellfs node resume"));
         }
         let interrupted = awaited.describe_interrupted(&status, &report);
         let mut parts = Vec::new();

@@ -101,7 +101,11 @@ impl<'a> SftpTree<'a> {
             timeout: Duration::from_secs(60),
         };
         Ok((
-            FilesCall::new(self.credentials.clone(), volume, demand),
+            FilesCall::new(
+                self.credentials.clone(),
+                self.files.volume_id(volume),
+                demand,
+            ),
             path,
         ))
     }
@@ -110,7 +114,8 @@ impl<'a> SftpTree<'a> {
     fn find_way_down(&self, path: &SftpPath) -> SftpResult<Option<EntryName>> {
         let grant = self.authorize()?;
         let above = path.split().filter(|(volume, inner)| {
-            grant.covers(volume, &grant.path) && grant.path.starts_with(inner)
+            grant.covers(&self.files.volume_id(volume.clone()), &grant.path)
+                && grant.path.starts_with(inner)
         });
         Ok(above.and_then(|_| grant.path.names().get(path.0.len() - 1).cloned()))
     }
@@ -204,7 +209,7 @@ impl<'a> SftpTree<'a> {
             let volumes = self.files.list_volumes(&self.credentials)?;
             names = volumes
                 .into_iter()
-                .map(|it| String::from(it).into())
+                .map(|it| String::from(self.files.volume_name(&it)).into())
                 .collect();
         } else if names.is_empty() {
             let PathContents::Directory(page) = self.read(dir, after.to_vec()).await? else {

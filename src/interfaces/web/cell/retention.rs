@@ -142,7 +142,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let policy = report.policy.unwrap_or(RetentionPolicy::NEW_CELL);
     let within = (policy.keep_within > 0).then(|| format_period(policy.keep_within));
     let content = html! {
-        (volume_choice(&request.volumes()?, &request.volume()?, "retention"))
+        (volume_choice(request, "retention")?)
         div.columns {
             section.card.stacked {
                 h2 { "Old versions" }

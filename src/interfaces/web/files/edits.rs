@@ -56,7 +56,7 @@ pub(crate) async fn ask_rename(place: &VolumePlace<'_>) -> PageResult<PageView> 
     let fields = html! {
         label {
             span { "New name of " (name(place.name())) }
-            input name="name" value=(String::from_utf8_lossy(place.name())) required autofocus autocomplete="off";
+            input name="name" value=(String::from_utf8_lossy(&place.name())) required autofocus autocomplete="off";
         }
         p.muted { "To move it, give the whole path, such as " code { "/archive/notes.txt" } "." }
     };

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::past_notice;
-use super::preview::FilePreview;
+use super::preview::ShownContent;
 use crate::base::listing::EntryDescription;
 use crate::base::readable::format_bytes;
 use crate::interfaces::web::error::PageResult;
@@ -19,7 +19,7 @@ pub(super) async fn show(
     file: &EntryDescription,
     content: StoredContent,
 ) -> PageResult<PageView> {
-    let preview = FilePreview::new((place, at), file, content);
+    let preview = ShownContent::new((place, at), file, content);
     let files = &place.request.gateway.files;
     let located = match at {
         None => Some(files.locate(&mut place.call(), place.path.clone()).await?),

@@ -37,12 +37,12 @@ pub(super) fn picture_type(place: &VolumePlace<'_>) -> Option<&'static str> {
 }
 
 /// The content of one version of a file.
-pub(crate) enum FilePreview {
+pub(crate) enum ShownContent {
     Text(String),
     Other(Markup),
 }
 
-impl FilePreview {
+impl ShownContent {
     pub(super) fn new(
         (place, at): (&VolumePlace<'_>, Option<&str>),
         description: &EntryDescription,
@@ -56,7 +56,7 @@ impl FilePreview {
             _ if picture_type(place).is_some() && size <= PICTURE_BYTES_MAX => {
                 // The tag changes the address with the content, so that an update loads the picture.
                 let source = place.link("content").at(at).with("tag", &description.etag);
-                html! { img.preview src=(source) alt={ "Preview of " (visible_text(place.name())) }; }
+                html! { img.preview src=(source) alt={ "Preview of " (visible_text(&place.name())) }; }
             }
             StoredContent::Buffered(bytes) if is_utf8_text(&bytes, size) => {
                 return Self::Text(String::from_utf8_lossy(&bytes).into_owned());

@@ -56,7 +56,7 @@ pub(crate) async fn download(
     target.extend(at.map(|at| format!("?at={}", escape(at.as_bytes()))));
     let mut response = ask_api(request, (sent, peer), &target).await?;
     if response.status().is_success() {
-        let name = visible_text(place.name());
+        let name = visible_text(&place.name());
         let name = percent_encode(name.as_bytes(), NON_ALPHANUMERIC);
         set_header(
             &mut response,

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use super::{change_badge, describe_versions};
 use crate::base::readable::format_count;
 use crate::interfaces::web::error::{PageError, PageResult};
-use crate::interfaces::web::files::preview::FilePreview;
+use crate::interfaces::web::files::preview::ShownContent;
 use crate::interfaces::web::layout::{MainTab, PageView};
 use crate::interfaces::web::request::VolumePlace;
 use crate::interfaces::web::widgets::{name, time};
@@ -68,12 +68,12 @@ async fn compare(
     let before = before.filter(|_| has_content && path.change != "created");
     let after = Some(id).filter(|_| has_content && path.change != "deleted");
     let mut versions = [
-        FilePreview::Text(String::new()),
-        FilePreview::Text(String::new()),
+        ShownContent::Text(String::new()),
+        ShownContent::Text(String::new()),
     ];
     for (version, at) in versions.iter_mut().zip([before, after]) {
         if at.is_some() {
-            *version = FilePreview::load(file, at).await;
+            *version = ShownContent::load(file, at).await;
         }
     }
     let [old, new] = &versions;

@@ -11,7 +11,7 @@ use crate::interfaces::web::layout::{MainTab, PageView};
 use crate::interfaces::web::request::VolumePlace;
 use crate::interfaces::web::widgets::{PageIcon, badge, empty_state, name, time, visible_text};
 use crate::services::history::commands::DeletedFilesCommand;
-use crate::services::history::reports::DeletedFile;
+use crate::services::history::reports::RestorableFile;
 
 const FIRST_ROWS: u32 = 100;
 const ROWS_MAX: u32 = 1_600;
@@ -66,7 +66,7 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     Ok(PageView::new(MainTab::History, "Deleted files", body))
 }
 
-fn row(place: &VolumePlace<'_>, file: &DeletedFile) -> Markup {
+fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
     let (at, is_gone) = (Some(file.revision.as_str()), file.expired || file.purged);
     let shown = name(file.path.as_bytes());
     html! {

@@ -38,7 +38,7 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let shown = if place.path.is_root() {
         place.name()
     } else {
-        place.path.as_bytes()
+        place.path.as_bytes().to_vec()
     };
     let fields = html! {
         p { strong { (name(shown)) } " will be as it was at " (revision(&at)) ", on all nodes." }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use super::KeepService;
 use super::contents::{ItemKind, StoredItem};
 use crate::base::id::Oid;
-use crate::base::readable::format_bytes;
+use crate::base::readable::{format_bytes, format_count};
 use crate::base::sync::lock;
 use crate::network::transfer::{DownloadPace, DownloadPurpose};
 use crate::services::copies::rules::claims::ContentKey;
@@ -162,7 +162,10 @@ impl KeepService {
                 }
                 None => "download requested".to_owned(),
             },
-            None if kept => format!("queued for download; {} files are waiting", s.waiting),
+            None if kept => format!(
+                "queued for download; the queue holds {}",
+                format_count(s.waiting, "file", "files")
+            ),
             None => "content is fetched when it is read".to_owned(),
         }
     }

@@ -80,7 +80,7 @@ impl PinRules {
         let name = |error: io::Error| {
             let remedy = match error.kind() {
                 io::ErrorKind::InvalidData => {
-                    "; remove the file, and repeat each `cellfs pin` and `cellfs drop`"
+                    "; remove the file, and repeat each `cellfs copies pin` and `cellfs copies drop`"
                 }
                 _ => "",
             };

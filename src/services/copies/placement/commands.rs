@@ -1,4 +1,4 @@
-//! Handlers for `cellfs replicas`, `layout`, `drain` and `slot`.
+//! Handlers for `cellfs copies`, `layout`, `drain` and `slot`.
 
 use std::sync::Arc;
 
@@ -111,15 +111,15 @@ impl PlacementService {
         let name = self.members.name_of(subject);
         let refuse = |why, hint| Err(CommandError::failed(format!("{name} {why}")).hint(hint));
         if !peers.is_member(subject) {
-            return refuse("is not a member of the cell", "cellfs members");
+            return refuse("is not a member of the cell", "cellfs node list");
         }
         let is_about_node =
             change.weight.is_some() || change.zone.is_some() || change.draining == Some(true);
         if is_about_node && !peers.may_write(subject) {
-            return refuse("is a read-only member, which has no share", "cellfs layout");
+            return refuse("is a read-only member, which has no share", "cellfs copies");
         }
         if is_about_node && self.roles.predates_layouts(subject) {
-            let hint = "upgrade it, then run on it: cellfs restart";
+            let hint = "upgrade it, then run on it: cellfs node restart";
             return refuse("runs a release without layouts", hint);
         }
         self.refresh_claims().await;
@@ -175,7 +175,7 @@ impl PlacementService {
         };
         let name = self.members.name_of(node);
         let what = format!("without {name}, too few nodes remain for the copies of {files}");
-        let hint = "add a node first, or lower the number with `cellfs replicas N`";
+        let hint = "add a node first, or lower the number with `cellfs copies N`";
         Err(CommandError::failed(what).hint(hint))
     }
 
@@ -197,7 +197,7 @@ impl PlacementService {
         let item = head.map(|head| self.keep.item_by_head(&volume, &head));
         let item = item.transpose()?.flatten().ok_or_else(|| {
             CommandError::failed(format!("there is no large file at /{}", request.path))
-                .hint("small files are on every node; `cellfs where DIR` lists the large ones")
+                .hint("small files are on every node; `cellfs info DIR` lists the large ones")
         })?;
         self.slot_report(&volume, &item)
     }

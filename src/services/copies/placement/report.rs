@@ -43,7 +43,7 @@ const COPIES: (&str, &str) = ("copy", "copies");
 const UNDER: &str = "under their number of copies on connected nodes";
 const SURPLUS: &str = "surplus until the owners have confirmed theirs";
 const NO_NUMBER: &str =
-    "every node keeps everything, as far as its --keep allows; for fewer copies: cellfs replicas 2";
+    "every node keeps everything, as far as its --keep allows; for fewer copies: cellfs copies 2";
 
 impl CellSnapshot {
     fn state_of(&self, at: usize) -> &'static str {
@@ -79,7 +79,7 @@ impl CellSnapshot {
             }
             "draining" if load.held.files == 0 => {
                 format!(
-                    "{name} is draining; cellfs drain {} waits until it can go, and --cancel undoes it",
+                    "{name} is draining; cellfs node drain {} waits until it can go, and --cancel undoes it",
                     self.argument_for(at)
                 )
             }
@@ -88,7 +88,7 @@ impl CellSnapshot {
                 describe_total(load.held, COPIES)
             ),
             "lost" => format!(
-                "{name} has been away for {away}, so other nodes have taken over its share; if it is gone for good: cellfs forget {}",
+                "{name} has been away for {away}, so other nodes have taken over its share; if it is gone for good: cellfs node forget {}",
                 self.argument_for(at)
             ),
             "away" if load.owned.files > 0 => {

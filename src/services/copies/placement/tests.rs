@@ -242,7 +242,7 @@ fn advice_names_a_member_by_id_if_its_name_is_ambiguous() {
     ] {
         cell.members[OTHER].name = name.to_owned();
         let notes = cell.summarize(&PlacementTally::new(2)).notes;
-        let advice = format!("cellfs forget {argument}");
+        let advice = format!("cellfs node forget {argument}");
         assert!(notes.iter().any(|it| it.ends_with(&advice)), "{notes:?}");
     }
 }

@@ -128,7 +128,7 @@ impl PurgeEraser {
         let receipt = self.receipt(volume, note.to, purge);
         let uploads = volume.recent_uploads();
         let began_ms = crate::base::clock::now_ms();
-        // `cellfs add` stores the content before the catalog protects it.
+        // `cellfs object add` stores the content before the catalog protects it.
         let is_being_added = |sha256: &Sha256| {
             let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
             let known_ms = entry

@@ -242,7 +242,10 @@ impl PurgeTracker {
         }
         if versions.is_empty() {
             let what = format!("nothing to accept: no version or object holds a purge of {path}");
-            let hint = format!("list the purges: cellfs purge --volume {}", volume.name());
+            let hint = format!(
+                "list the purges: cellfs volume purge --volume {}",
+                volume.name()
+            );
             return Err(CommandError::failed(what).hint(hint));
         }
         let purges: BTreeSet<Oid> = versions.iter().map(|it| it.purge).collect();
@@ -419,7 +422,7 @@ impl PurgeTracker {
             if has_failed(name) || began.elapsed() > COMPLETION_TIMEOUT || self.stop.is_cancelled()
             {
                 return readiness.note(format!(
-                    "volume {name} has yet to remove purged content: cellfs purge --volume {name}"
+                    "volume {name} has yet to remove purged content: cellfs volume purge --volume {name}"
                 ));
             }
             sleep(POLL).await;

@@ -240,7 +240,7 @@ impl PlacementWorld {
                 self.restart(at);
             }
             (self.nodes[at].side, self.nodes[at].lies) = (0, false);
-            // Only `cellfs forget` ends the promises made to a dead node.
+            // Only `cellfs node forget` ends the promises made to a dead node.
             let dead: Vec<_> = self
                 .nodes
                 .iter()

@@ -1,0 +1,182 @@
+//! Renaming and removing volumes, with members that are away.
+
+use std::fs;
+use std::process::Command;
+
+use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
+
+fn has_volume(node: &RunningNode, id: &str) -> bool {
+    node.state().join("volumes").join(id).exists()
+}
+
+fn refusal(node: &RunningNode, words: &[&str]) -> String {
+    let output = node.try_cli(words);
+    assert!(!output.status.success(), "{words:?} has succeeded");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Writes a file into a volume through a folder that is unmounted afterwards.
+fn write_into(lab: &TestCluster, node: &RunningNode, volume: &str, (name, content): (&str, &[u8])) {
+    let dir = lab.mount_point(&format!("{}-{name}", node.name()));
+    let folder = dir.to_str().unwrap();
+    node.cli(&["mount", folder, "--volume", volume]);
+    fs::write(dir.join(name), content).unwrap();
+    node.cli(&["sync", folder, "--level", "1"]);
+    node.cli(&["umount", folder]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_renamed_volume_answers_to_both_names_everywhere() {
+    let lab = TestCluster::new();
+    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
+    a.cli(&["volume", "create", "photos"]);
+    let token = a.cli(&["token", "create", "app", "--volume", "photos"]);
+    write_into(&lab, &a, "photos", ("first", b"1"));
+    b.cli(&["node", "pause"]);
+    a.cli(&["volume", "rename", "photos", "pictures"]);
+    write_into(&lab, &b, "photos", ("offline", b"2"));
+    b.cli(&["node", "resume"]);
+    b.cli(&["sync", "--volume", "photos"]);
+
+    let joined = lab
+        .node("late")
+        .join(&a.invite(1))
+        .args(["--volume", "pictures"])
+        .start();
+    joined.wait_for("offline", "2");
+    assert!(!has_volume(&joined, "pictures"));
+    let url = a.cli(&["volume", "url", "--volume", "photos"]);
+    let url = url.trim();
+    assert!(url.ends_with("/pictures.git"), "{url}");
+    assert!(run(Command::new("git").args(["ls-remote", url])).contains("refs/heads/main"));
+    for name in ["photos", "pictures"] {
+        let file = format!("http://{}/v1/files/{name}/first", a.status().listen);
+        let header = format!("Authorization: Bearer {}", token.trim());
+        assert_eq!(
+            run(Command::new("curl").args(["-fsS", "-H", &header, &file])).trim(),
+            "1"
+        );
+        assert!(
+            a.cli(&["log", "offline", "--volume", name])
+                .contains(b.name())
+        );
+    }
+    a.cli(&["volume", "create", "other"]);
+    assert!(refusal(&a, &["volume", "rename", "other", "pictures"]).contains("already a volume"));
+    assert!(refusal(&a, &["volume", "rename", "other", "photos"]).contains("first name"));
+}
+
+#[needs::fuse]
+#[test]
+fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
+    let lab = TestCluster::new();
+    let [a, b, c]: [RunningNode; 3] = lab.cell(3).try_into().ok().unwrap();
+    a.cli(&["volume", "create", "old"]);
+    write_into(&lab, &a, "old", ("film", &vec![7; 6 << 20]));
+    a.cli(&["sync", "--volume", "old"]);
+    let stopped = b.stop();
+    c.cli(&["node", "pause"]);
+    write_into(&lab, &c, "old", ("unseen", b"mine"));
+
+    assert!(refusal(&a, &["volume", "remove", "old"]).contains("--yes"));
+    a.cli(&["volume", "remove", "old", "--dry-run"]);
+    assert!(has_volume(&a, "old"));
+    a.cli(&["volume", "remove", "old", "--yes"]);
+    let b = stopped.start();
+    c.cli(&["node", "resume"]);
+    let holds_files = |node: &RunningNode| {
+        let open = fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap();
+        let mut open = open.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
+        has_volume(node, "old") || open.any(|it| it.to_string_lossy().contains("/old/"))
+    };
+    wait_until(
+        SOON,
+        || !holds_files(&a) && !holds_files(&b),
+        || "the volume stays".to_owned(),
+    );
+    let warns = || c.cli(&["status"]).contains("volume old was removed");
+    wait_until(SOON, warns, || c.cli(&["status"]));
+    assert!(refusal(&c, &["sync", "--volume", "old"]).contains("was removed"));
+    let saved = lab.path("saved");
+    c.cli(&[
+        "volume",
+        "export",
+        saved.to_str().unwrap(),
+        "--volume",
+        "old",
+    ]);
+    assert_eq!(fs::read(saved.join("unseen")).unwrap(), b"mine");
+
+    let dir = lab.mount_point("again");
+    let mount = ["mount", dir.to_str().unwrap(), "--volume", "old"];
+    assert!(refusal(&a, &mount).contains("was removed"));
+    a.cli(&["volume", "create", "old"]);
+    c.cli(&["volume", "remove", "old", "--yes"]);
+    assert!(!has_volume(&c, "old") && !has_volume(&a, "old"));
+    write_into(&lab, &c, "old", ("new", b"3"));
+    c.cli(&["sync", "--volume", "old"]);
+    a.cli(&mount);
+    let names = fs::read_dir(&dir)
+        .unwrap()
+        .map(|it| it.unwrap().file_name());
+    assert_eq!(Vec::from_iter(names), ["new"]);
+    assert!(refusal(&a, &["volume", "remove", "old", "--yes"]).contains("is mounted"));
+    b.cli(&["node", "leave"]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_deleted_tree_comes_back_without_a_revision_and_the_log_tells_the_story() {
+    let lab = TestCluster::new();
+    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
+    fs::create_dir_all(a.at("work/deep")).unwrap();
+    for path in ["work/one", "work/deep/two", "moved", "both"] {
+        a.write(path, path);
+    }
+    a.cli(&["sync"]);
+    fs::rename(b.at("moved"), b.at("elsewhere")).unwrap();
+    for path in ["work/one", "work/deep/two"] {
+        fs::remove_file(b.at(path)).unwrap();
+        b.cli(&["sync"]);
+    }
+    fs::remove_dir_all(b.at("work")).unwrap();
+    b.cli(&["sync"]);
+    let list_deleted = || {
+        let report: serde_json::Value =
+            serde_json::from_str(&a.cli(&["deleted", "--json"])).unwrap();
+        Vec::from_iter(
+            report["files"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|it| it["path"].to_string()),
+        )
+    };
+    let mut deleted = list_deleted();
+    deleted.sort();
+    assert_eq!(deleted, ["\"work/deep/two\"", "\"work/one\""]);
+    let work = a.at("work");
+    let restore = ["restore", work.to_str().unwrap()];
+    a.cli(&restore);
+    b.wait_for("work/one", "work/one");
+    b.wait_for("work/deep/two", "work/deep/two");
+    assert_eq!(list_deleted(), [""; 0]);
+    assert!(refusal(&a, &restore).contains("--at"));
+
+    b.cli(&["node", "pause"]);
+    a.write("both", "a");
+    b.write("both", "b");
+    b.cli(&["node", "resume"]);
+    let lines = [
+        "the node has started",
+        "a member has joined",
+        "a file has a conflict",
+        "path=both",
+    ];
+    wait_until(
+        SOON,
+        || lines.iter().all(|it| a.log().contains(it)),
+        || a.log(),
+    );
+}
