@@ -64,15 +64,15 @@ sshd_without_service() {
 
 # The browser test of the web page, and the checkers for its script.
 web_tools() {
-    local tools=${CARGO_HOME:-$HOME/.cargo} wanted=fuse-tests/web/package.json
+    local tools=${CARGO_HOME:-$HOME/.cargo} list=fuse-tests/web/package.json
     programs node:nodejs npm:npm
-    if cmp -s "$wanted" "$tools/cellfs-web/installed.json"; then return; fi
+    if cmp -s "$list" "$tools/cellfs-web/installed.json"; then return; fi
     say "npm packages: installing them in $tools/cellfs-web"
-    install -D -m 644 "$wanted" "$tools/cellfs-web/package.json"
+    install -D -m 644 "$list" "$tools/cellfs-web/package.json"
     npm install --prefix "$tools/cellfs-web" --no-audit --no-fund --ignore-scripts --loglevel error
     mkdir -p "$tools/bin"
     ln -sfn "$tools/cellfs-web/node_modules/.bin/biome" "$tools/bin/cellfs-biome"
-    cp "$wanted" "$tools/cellfs-web/installed.json"
+    cp "$list" "$tools/cellfs-web/installed.json"
 }
 
 if [ "${1-}" = --for-tests ]; then
