@@ -1,9 +1,12 @@
-//! Batches: one commit or nothing, and errors that name the failing change.
+//! Batches: one commit or nothing, and errors that name the failing change. Writes that share a commit.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 
 use super::curl::{CurlClient, CurlReply};
-use crate::harness::TestCluster;
+use crate::harness::copies::LONG;
+use crate::harness::{TestCluster, wait_until};
 
 fn send(client: &CurlClient, changes: &Value) -> CurlReply {
     let body = json!({ "changes": changes }).to_string();
@@ -74,4 +77,47 @@ fn batch_stays_within_the_path_of_its_token() {
     let refusal = send(&client, &json!([write("in/a"), escape])).expect(403);
     assert_eq!(refusal.json()["change"], 1);
     send(&client, &json!([write("in/a"), write("in/b")])).expect(200);
+}
+
+#[needs::fuse]
+#[test]
+fn parallel_writes_keep_their_authors_and_survive_a_kill() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let clients = ["even", "odd"].map(|name| {
+        let mut client = CurlClient::writer(&node);
+        client.token = node.cli(&["token", "create", name, "--rights", "write"]);
+        client
+    });
+    let answered = AtomicUsize::new(0);
+    let write_until_killed = |writer: usize| {
+        let put = |n| {
+            let path = format!("d/{writer}-{n}");
+            let reply =
+                clients[writer % 2].try_send(&format!("PUT {path}"), &[], Some(path.as_bytes()))?;
+            reply.expect(201);
+            answered.fetch_add(1, Ordering::SeqCst);
+            Some((path, ["even", "odd"][writer % 2]))
+        };
+        Vec::from_iter((0..).map_while(put))
+    };
+    let (setup, written) = std::thread::scope(|scope| {
+        let writers = Vec::from_iter((0..12).map(|n| scope.spawn(move || write_until_killed(n))));
+        let has_many = || answered.load(Ordering::SeqCst) >= 150;
+        wait_until(LONG, has_many, || "150 answers".to_owned());
+        let setup = node.kill();
+        let written = writers
+            .into_iter()
+            .flat_map(|it| it.join().expect("no panic"));
+        (setup, Vec::from_iter(written))
+    });
+    let node = setup.start();
+    for (index, (path, author)) in written.iter().enumerate() {
+        assert_eq!(&node.read(path), path);
+        if index % 10 == 0 {
+            let log = node.cli(&["log", "--json", "--volume", "cell", path]);
+            let log: Value = serde_json::from_str(&log).expect("JSON");
+            assert_eq!(log["log"][0]["author"], *author, "{log}");
+        }
+    }
 }

@@ -8,6 +8,7 @@
 
 mod change;
 mod edit;
+mod group;
 mod list;
 mod read;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::change::{CLIENT_MODE_BITS, PathChange, PathEdit, WriteAttributes};
 pub use self::edit::{EditRequest, NewContent, edit};
+pub use self::group::EditQueue;
 pub use self::read::{PathReader, PathStatus, PathVisibility};
 use crate::base::name::SNAPSHOT_DIR_NAME;
 use crate::base::path::VolumePath;

@@ -220,7 +220,7 @@ impl Services {
             ] state: Default::default());
             let files = Arc::new(Files::new(service!(FilesStore [
                 options, members, tokens, roles, volumes, objects, levels, leaders, approval
-            ] hot_files: Default::default(), object_changes: Default::default())));
+            ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default())));
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory

@@ -134,6 +134,18 @@ pub(super) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Optio
 }
 
 impl VolumeError {
+    /// Returns an error with the same meaning, for another caller of the same failed commit.
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        match self {
+            Self::Stopped => Self::Stopped,
+            Self::ReadOnly => Self::ReadOnly,
+            Self::Busy(why) => Self::Busy(why),
+            full if full.is_full() => Self::Io(std::io::ErrorKind::StorageFull.into()),
+            other => Self::Io(std::io::Error::other(other.to_string())),
+        }
+    }
+
     /// Returns whether the error means that the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -30,7 +30,7 @@ use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use crate::volume::error::VolumeError;
 use crate::volume::inode_table::null_oid;
 use crate::volume::view::View;
-use crate::volume::{ChangeRequest, Volume};
+use crate::volume::{ChangeRequest, Volume, VolumeResult};
 
 const UMASK: u32 = 0o022;
 /// The set-user-id and set-group-id bits, which a write removes.
@@ -77,27 +77,33 @@ pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcom
     let changes = request.changes.iter().map(|(change, _)| change);
     let paths = changes.flat_map(|change| [&change.path].into_iter().chain(change.destination()));
     volume.settle(&paths.collect::<Vec<_>>())?;
-    let source = volume.clone();
+    let (source, is_confined) = (volume.clone(), request.is_confined);
     let done = volume.apply_client_changes(request.author, move |view, stage, allocate| {
-        let planner = EditPlanner {
-            context: IntentContext {
-                src: source.source(view),
-                state: &view.state,
-            },
-            stage,
-            allocate,
-            now: clock::now_ns(),
-            times: source.commit_times().clone(),
-            is_confined: request.is_confined,
-            is_empty_volume: view.heads.is_empty(),
-            changes: Vec::new(),
-            new_directories: HashMap::new(),
-            attributes: Vec::new(),
-        };
-        planner.plan_batch(request.changes)
+        EditPlanner::new((&source, view), stage, allocate, is_confined).plan_batch(request.changes)
     });
     let (created, view) = done??;
     Ok(EditOutcome { created, view })
+}
+
+/// What became of one request of a group.
+pub(super) enum GroupVerdict {
+    /// Whether the path was created, or why the request changes nothing.
+    Planned(PathResult<bool>),
+    /// The path is a directory or one of several names of a file, so the request was left out.
+    Alone(EditRequest),
+}
+
+/// Commits the requests that [`super::group`] has put together, and returns the view after the commit.
+pub(super) fn edit_group(
+    volume: &Arc<Volume>,
+    requests: Vec<EditRequest>,
+) -> VolumeResult<(Vec<GroupVerdict>, View)> {
+    let first = requests.first().ok_or(VolumeError::Invalid("no request"))?;
+    let (source, is_confined) = (volume.clone(), first.is_confined);
+    let done = volume.apply_client_changes(first.author.clone(), move |view, stage, allocate| {
+        Ok(EditPlanner::new((&source, view), stage, allocate, is_confined).plan_group(requests))
+    });
+    done.flatten()
 }
 
 fn has_other_names(entry: &VisibleEntry) -> bool {
@@ -146,12 +152,83 @@ struct EditPlanner<'a> {
     attributes: Vec<RecordChange>,
 }
 
-impl EditPlanner<'_> {
+impl<'a> EditPlanner<'a> {
+    fn new(
+        (volume, view): (&'a Volume, &'a View),
+        stage: &'a MemoryStore,
+        allocate: &'a mut dyn FnMut() -> FileId,
+        is_confined: bool,
+    ) -> Self {
+        Self {
+            context: IntentContext {
+                src: volume.source(view),
+                state: &view.state,
+            },
+            stage,
+            allocate,
+            now: clock::now_ns(),
+            times: volume.commit_times().clone(),
+            is_confined,
+            is_empty_volume: view.heads.is_empty(),
+            changes: Vec::new(),
+            new_directories: HashMap::new(),
+            attributes: Vec::new(),
+        }
+    }
+
+    /// Plans requests of one change each. A refused request leaves nothing in the plan.
+    fn plan_group(mut self, requests: Vec<EditRequest>) -> ChangeRequest<Vec<GroupVerdict>> {
+        let (mut output, mut messages, is_single) = (Vec::new(), Vec::new(), requests.len() == 1);
+        for mut request in requests {
+            let fits = |it: &mut (PathChange, _)| is_single || self.is_plain(&it.0.path);
+            let Some((change, content)) = request.changes.pop_if(fits) else {
+                output.push(GroupVerdict::Alone(request));
+                continue;
+            };
+            let lengths = (self.changes.len(), self.attributes.len());
+            let directories = self.new_directories.clone();
+            let planned = self.plan(&change, content);
+            if planned.is_err() {
+                self.changes.truncate(lengths.0);
+                self.attributes.truncate(lengths.1);
+                self.new_directories = directories;
+            }
+            output.push(GroupVerdict::Planned(planned.map(
+                |(is_created, message)| {
+                    messages.push(message);
+                    is_created
+                },
+            )));
+        }
+        self.into_request(messages, output)
+    }
+
+    /// Returns whether a path is free, or the only name of a file with one version.
+    fn is_plain(&mut self, path: &VolumePath) -> bool {
+        let is_plain = |it: VisibleEntry| intent::is_plain_file(&it) && it.versions.len() == 1;
+        let target = self.locate(path, false);
+        target.is_ok_and(|target| target.and_then(|it| it.entry).is_none_or(is_plain))
+    }
+
+    fn into_request<T>(mut self, mut messages: Vec<String>, output: T) -> ChangeRequest<T> {
+        let message = match messages.len() {
+            0 | 1 => messages.pop().unwrap_or_default(),
+            count => format!("Change {count} paths"),
+        };
+        // These come last, or a new entry would reset the time that was given to its directory.
+        self.changes.append(&mut self.attributes);
+        ChangeRequest {
+            changes: self.changes,
+            message,
+            output,
+        }
+    }
+
     fn plan_batch(
         mut self,
         batch: Vec<(PathChange, NewContent)>,
     ) -> PathResult<ChangeRequest<Vec<bool>>> {
-        let (mut output, mut message, mut alterers) = (Vec::new(), String::new(), HashMap::new());
+        let (mut output, mut messages, mut alterers) = (Vec::new(), Vec::new(), HashMap::new());
         for (index, (change, content)) in batch.into_iter().enumerate() {
             let start = self.changes.len();
             let (is_created, summary) = self.plan(&change, content)?;
@@ -163,18 +240,9 @@ impl EditPlanner<'_> {
                 return Err(PathRefusal::Overlap(change.path).into());
             }
             output.push(is_created);
-            message = summary;
+            messages.push(summary);
         }
-        if output.len() > 1 {
-            message = format!("Change {} paths", output.len());
-        }
-        // These come last, or a new entry would reset the time that was given to its directory.
-        self.changes.append(&mut self.attributes);
-        Ok(ChangeRequest {
-            changes: self.changes,
-            message,
-            output,
-        })
+        Ok(self.into_request(messages, output))
     }
 
     /// Plans one change. Returns whether a path is created, and the commit message.

@@ -196,6 +196,85 @@ fn one_failing_change_fails_the_whole_batch() {
     assert_eq!(volume.files(), ["a=3", "d/b=2", "z=0"]);
 }
 
+fn request(author: &str, change: Change) -> EditRequest {
+    EditRequest {
+        changes: vec![change],
+        author: author.into(),
+        is_confined: false,
+    }
+}
+
+#[test]
+fn a_refusal_in_a_group_leaves_the_others_alone() {
+    use super::edit::{GroupVerdict, edit_group};
+
+    let volume = TestVolume::with(vec![write("a", "1"), write("b", "2"), write("d/c", "3")]);
+    let before = volume.commits();
+    let stale = |at| {
+        let mut conditional = write(at, "never");
+        conditional.0.conditions.if_match = Some(vec!["\"other\"".to_owned()]);
+        conditional
+    };
+    let changes = [
+        stale("new/x"),
+        write("new/y", "4"),
+        stale("gone/z"),
+        delete("b"),
+        delete("d"),
+        stale("a"),
+    ];
+    let requests = changes.map(|it| request("token", it));
+    let (verdicts, _) = edit_group(&volume.0, requests.into()).unwrap();
+    let verdicts = verdicts.iter().map(|it| match it {
+        GroupVerdict::Planned(Ok(true)) => "created",
+        GroupVerdict::Planned(Ok(false)) => "changed",
+        GroupVerdict::Planned(Err(_)) => "refused",
+        GroupVerdict::Alone(_) => "alone",
+    });
+    assert_eq!(
+        Vec::from_iter(verdicts),
+        [
+            "refused", "created", "refused", "changed", "alone", "refused"
+        ]
+    );
+    assert_eq!(volume.files(), ["a=1", "d/c=3", "new/y=4"]);
+    assert!(volume.reader().find(&path("gone")).unwrap().is_none());
+    assert_eq!(volume.commits(), before + 1);
+}
+
+#[test]
+fn waiting_writes_share_commits_and_one_of_two_rivals_wins() {
+    let (volume, queue) = (
+        TestVolume::with(vec![write("a", "1")]),
+        EditQueue::default(),
+    );
+    let (before, (release, released)) = (volume.commits(), std::sync::mpsc::channel());
+    let create = |n: usize| {
+        let mut exclusive = write(&format!("d/{}", n / 2), &n.to_string());
+        exclusive.0.conditions.if_none_match = Some(vec!["*".to_owned()]);
+        queue.edit(&volume.0, request("token", exclusive)).is_ok()
+    };
+    let winners: Vec<_> = std::thread::scope(|scope| {
+        let (begin, has_begun) = std::sync::mpsc::channel();
+        let hold = move || (begin.send(()), released.recv());
+        scope.spawn(|| volume.0.while_quiescent(hold));
+        has_begun.recv().unwrap();
+        let writers = Vec::from_iter((0..20).map(|n| scope.spawn(move || create(n).then_some(n))));
+        // The first writer leads, with the requests that were there at that moment.
+        while queue.arrivals() < 20 {
+            std::thread::yield_now();
+        }
+        release.send(()).unwrap();
+        writers
+            .into_iter()
+            .filter_map(|it| it.join().unwrap())
+            .collect()
+    });
+    let expected = Vec::from_iter(winners.iter().map(|n| format!("d/{}={n}", n / 2)));
+    assert_eq!((winners.len(), &volume.files()[1..]), (10, &expected[..]));
+    assert!(volume.commits() <= before + 2, "{}", volume.commits());
+}
+
 #[test]
 fn changes_that_depend_on_each_other_are_refused() {
     let volume = TestVolume::with(vec![write("a", "1"), write("d/b", "2"), write("e/c", "3")]);

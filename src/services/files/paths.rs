@@ -21,7 +21,7 @@ use crate::base::id::VolumeName;
 use crate::base::listing::ListingQuery;
 use crate::base::path::VolumePath;
 use crate::fs::by_path::{
-    self, EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
+    EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
 };
 use crate::fs::history_tip;
 use crate::model::record::model::FileKind;
@@ -118,7 +118,7 @@ impl FilesStore {
             author: grant.name.clone(),
             is_confined: !grant.path.is_root(),
         };
-        let (created, view, missing) = match by_path::edit(&volume, request) {
+        let (created, view, missing) = match self.edits.edit(&volume, request) {
             Ok(done) => (done.created, done.view, None),
             Err(missing @ PathError::Refused(PathRefusal::NotFound(_))) if removes_source => {
                 (vec![false], volume.view(), Some(missing.into()))

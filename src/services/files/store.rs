@@ -22,7 +22,7 @@ use crate::base::config::NodeOptions;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
-use crate::fs::by_path::{PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
+use crate::fs::by_path::{EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
 use crate::services::approval::{ApprovalService, WriteProposal};
 use crate::services::blocking::Blocking;
 use crate::services::leaders::LeaderService;
@@ -48,6 +48,7 @@ pub(crate) struct FilesStore {
     pub(crate) leaders: Arc<LeaderService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) hot_files: HotFileCache,
+    pub(crate) edits: EditQueue,
     /// Held from judging the conditions of an object until the catalog has the change.
     pub(crate) object_changes: tokio::sync::Mutex<()>,
 }
