@@ -74,6 +74,29 @@ fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
 
 #[needs::fuse]
 #[test]
+fn a_file_that_is_hashed_behind_its_writer_arrives_as_it_was_closed() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let mut bytes = fresh_noise(72 * MIB);
+    for (name, rewrites_header) in [("in order", false), ("header last", true)] {
+        let file = File::create(nodes[0].at(name)).expect("created");
+        for (index, part) in bytes.chunks(MIB).enumerate() {
+            file.write_all_at(part, (index * MIB) as u64)
+                .expect("written");
+        }
+        // The node looks for files to follow four times a second.
+        std::thread::sleep(Duration::from_millis(400));
+        if rewrites_header {
+            bytes[..6].copy_from_slice(b"header");
+            file.write_all_at(&bytes[..6], 0).expect("written");
+        }
+        drop(file);
+        wait_for_bytes(&nodes[1], name, &bytes);
+    }
+}
+
+#[needs::fuse]
+#[test]
 fn duplicate_chunks_are_stored_and_sent_once() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);

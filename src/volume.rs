@@ -31,6 +31,7 @@ use crate::storage::git::repo::BareRepo;
 use crate::storage::journal::{Journal, JournalEntry, JournalPatch};
 
 mod ancestry;
+mod append_hash;
 mod apply_changes;
 mod attribute_lint;
 pub mod attribute_scan;

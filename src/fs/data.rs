@@ -87,7 +87,7 @@ impl VolumeFs {
         self.begin_write(&mut table, ino, end, prepared)?;
         // A clone of the data would make `write_to_memory` copy the whole file.
         match &table.inode(ino)?.data {
-            InodeContent::Overlay(s) => n = write_at(&*s.writer()?, bytes, at)?,
+            InodeContent::Overlay(s) => n = s.write_at(bytes, at)?,
             _ => self.write_to_memory(&mut table, ino, at, bytes)?,
         }
         self.mark_written(&mut table, ino)?;
@@ -484,20 +484,4 @@ pub(super) fn mark_flushed(table: &mut InodeTable, ino: InodeNumber) -> FsResult
     };
     d.flushed = true;
     Ok(true)
-}
-
-/// Writes as much as possible. Fails only if nothing was written.
-fn write_at(file: &std::fs::File, bytes: &[u8], at: u64) -> std::io::Result<u32> {
-    let mut done = 0;
-    while let Some(rest) = bytes.get(done..)
-        && !rest.is_empty()
-    {
-        let to = at + done as u64;
-        match rustix::io::retry_on_intr(|| rustix::io::pwrite(file, rest, to)) {
-            Ok(n) => done += n,
-            Err(e) if done == 0 => return Err(e.into()),
-            Err(_) => break,
-        }
-    }
-    u32::try_from(done).map_err(std::io::Error::other)
 }

@@ -480,7 +480,7 @@ impl Volume {
             let generation = s.prehash_generation();
             let chunked_file = match s.prehash_result() {
                 Some(known) => known,
-                None => Arc::new(cut::chunk_file(&*s.file()?)?),
+                None => Arc::new(super::prehash::hash_overlay(s, &|| true)?),
             };
             match self.make_container(s, generation, &chunked_file) {
                 Ok(true) => {

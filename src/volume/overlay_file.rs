@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
+use super::append_hash::AppendHasher;
 pub use super::write_detector::OverlayTimes;
 use super::write_detector::WriteDetector;
 use crate::base::descriptors::{PooledFile, open_with_eviction};
@@ -29,6 +30,7 @@ pub struct OverlayFile {
     reader: PooledFile,
     writer: PooledFile,
     pub(super) detector: WriteDetector,
+    pub(super) appends: AppendHasher,
     /// The end of the furthest range that `fallocate` reserved; 0 if there is none.
     reserved_end: AtomicU64,
     /// Lock-free copy of `freeze_state`, for callers that must not block. Updated under the mutex.
@@ -106,6 +108,7 @@ impl OverlayFile {
             reader: PooledFile::new(path.clone(), false),
             writer: PooledFile::new(path, true),
             detector: WriteDetector::default(),
+            appends: AppendHasher::default(),
             reserved_end: AtomicU64::new(0),
             frozen: AtomicBool::new(state != FreezeState::Writable),
             freeze_state: Mutex::new(state),
@@ -325,6 +328,31 @@ impl OverlayFile {
     /// # Errors
     /// Fails if the file is frozen, or on an I/O error.
     pub fn writer(&self) -> io::Result<Arc<File>> {
+        self.appends.discard();
+        self.open_writer()
+    }
+
+    /// Writes as much as possible, and returns how much. The caller must hold the table lock.
+    ///
+    /// # Errors
+    /// Fails if nothing was written.
+    pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<u32> {
+        let (file, mut done) = (self.open_writer()?, 0);
+        while let Some(rest) = bytes.get(done..)
+            && !rest.is_empty()
+        {
+            let to = at + done as u64;
+            match rustix::io::retry_on_intr(|| rustix::io::pwrite(&file, rest, to)) {
+                Ok(n) => done += n,
+                Err(e) if done == 0 => return Err(e.into()),
+                Err(_) => break,
+            }
+        }
+        self.appends.note_write(at, done as u64);
+        u32::try_from(done).map_err(io::Error::other)
+    }
+
+    fn open_writer(&self) -> io::Result<Arc<File>> {
         if self.is_frozen() {
             return Err(io::ErrorKind::ResourceBusy.into());
         }

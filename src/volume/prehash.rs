@@ -9,6 +9,7 @@
 //!   the start of hashing belong to the next commit, and are journaled as such before the current
 //!   commit ([`Volume::carry_over_writes`]).
 //!
+//! Between these tasks, the thread hashes new files while they are written ([`super::append_hash`]).
 //! When idle, the thread converts unused overlay files to containers and removes duplicate chunks
 //! from packs. An explicit commit of closed files hashes on the worker instead, and the caller
 //! waits.
@@ -20,7 +21,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::commit::is_due;
 use super::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
@@ -34,17 +35,26 @@ use crate::storage::journal::JournalPatch;
 /// Minimum size of a file for prehashing.
 const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
 
+/// How long the thread follows a writer before it looks for other tasks.
+const FOLLOW_FOR: Duration = Duration::from_millis(200);
+/// The thread stops following after so many polls without new bytes.
+const FOLLOW_POLLS: u32 = 8;
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(4);
+
 /// Handle of the prehash thread, if started.
 #[derive(Debug, Default)]
 pub(super) struct PrehashThread {
     thread: Option<JoinHandle<()>>,
     /// Tells the thread to stop early.
     cancelled: Arc<AtomicBool>,
+    /// Set before the thread wakes the worker, which may run before the thread has ended.
+    is_done: Arc<AtomicBool>,
 }
 
 impl PrehashThread {
     fn is_running(&self) -> bool {
-        self.thread.as_ref().is_some_and(|t| !t.is_finished())
+        !self.is_done.load(Ordering::Acquire)
+            && self.thread.as_ref().is_some_and(|t| !t.is_finished())
     }
 
     /// Waits for the thread to finish.
@@ -72,6 +82,8 @@ enum PrehashTask {
     Commit(InodeNumber, Arc<OverlayFile>, u64),
     /// Passed-through files to compare with their commits.
     Compare(Vec<InodeNumber>),
+    /// Hash what a program has written so far.
+    Follow(Arc<OverlayFile>),
     /// Convert an idle overlay file to a container.
     Container(InodeNumber),
     /// Remove chunks from packs that containers also hold.
@@ -88,10 +100,14 @@ impl PrehashThread {
         let Some(next) = volume.next_prehash_task() else {
             return;
         };
+        // Joins the previous thread, which has no work left.
+        self.cancel();
+        self.is_done = Arc::default();
         let (volume, cancelled) = (volume.clone(), self.cancelled.clone());
+        let is_done = self.is_done.clone();
         let of = match &next {
             PrehashTask::Commit(_, s, generation) => Some((s.clone(), *generation)),
-            PrehashTask::Compare(_) | PrehashTask::Container(_) | PrehashTask::Packs => None,
+            _ => None,
         };
         let spawned = std::thread::Builder::new()
             .name("vol-prehash".to_owned())
@@ -105,9 +121,11 @@ impl PrehashThread {
                     PrehashTask::Compare(inos) => {
                         volume.compare_with_commits(&inos, &should_continue);
                     }
+                    PrehashTask::Follow(s) => follow_writer(&s, &should_continue),
                     PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
                     PrehashTask::Packs => volume.reclaim_or_warn(),
                 }
+                is_done.store(true, Ordering::Release);
                 volume.wake();
             });
         match spawned {
@@ -123,11 +141,33 @@ impl PrehashThread {
     }
 }
 
+fn follow_writer(s: &OverlayFile, should_continue: &dyn Fn() -> bool) {
+    let (began, mut idle_polls) = (Instant::now(), 0);
+    while idle_polls < FOLLOW_POLLS && began.elapsed() < FOLLOW_FOR && should_continue() {
+        if !s.appends.is_behind() {
+            idle_polls += 1;
+            std::thread::sleep(FOLLOW_POLL_INTERVAL);
+            continue;
+        }
+        idle_polls = 0;
+        if let Err(error) = s.file().and_then(|file| s.appends.step(&file)) {
+            tracing::debug!(%error, "cannot hash a file while it is written");
+            return s.appends.discard();
+        }
+    }
+}
+
 /// Chunks and hashes an overlay file. Aborts when `should_continue` returns false.
 pub(super) fn hash_overlay(
     s: &OverlayFile,
     should_continue: &dyn Fn() -> bool,
 ) -> io::Result<ChunkedFile> {
+    if s.is_frozen()
+        && !s.is_watched()
+        && let Some(followed) = s.appends.finish(&*s.file()?, should_continue)?
+    {
+        return Ok(followed);
+    }
     cut::chunk_file_into(&*s.file()?, &mut |_, _| match should_continue() {
         true => Ok(()),
         false => Err(io::ErrorKind::Interrupted.into()),
@@ -163,8 +203,26 @@ impl Volume {
         if !due.is_empty() {
             return Some(PrehashTask::Compare(due));
         }
+        if let Some(written) = self.find_file_to_follow() {
+            return Some(PrehashTask::Follow(written));
+        }
         let container = self.next_container_candidate().map(PrehashTask::Container);
         container.or_else(|| self.take_duplicates_flag().then_some(PrehashTask::Packs))
+    }
+
+    /// Returns a file that is being written in order, and would become a container if it were closed.
+    fn find_file_to_follow(&self) -> Option<Arc<OverlayFile>> {
+        let table = self.lock();
+        let mut written = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
+        written.find_map(|i| {
+            let s = i
+                .data
+                .overlay()
+                .filter(|s| i.writers > 0 && s.appends.is_behind())?;
+            let is_followed =
+                s.len() >= PREHASH_BYTES_MIN && self.qualifies_as_container(i.kind, &i.data);
+            is_followed.then(|| s.clone())
+        })
     }
 
     fn begin_next_prehash(&self) -> Option<PrehashTask> {

@@ -7,27 +7,33 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::{BLOCK_BYTES, CdcChunker};
-use crate::base::sha256::Sha256Hasher;
+use super::{BLOCK_BYTES, CdcChunker, ResumingHasher};
 use crate::storage::chunk::{ChunkRef, ChunkedFile, Sha256};
 
 /// The chunks and the SHA-256 state of a file up to its last certain boundary.
 #[derive(Debug, Default)]
 pub(crate) struct GrowingFileChunker {
     chunks: Vec<ChunkRef>,
-    hash: Sha256Hasher,
+    hash: ResumingHasher,
+    /// The hash of the chunks' ids, which names the content for [`ResumingHasher`].
+    prefix: blake3::Hasher,
     /// The end of the last chunk.
     boundary: u64,
+    covered: u64,
 }
 
 impl GrowingFileChunker {
-    /// The bytes per step. Up to one chunk of them is read again by the next step.
-    const STEP_BYTES: u64 = 2 * BLOCK_BYTES as u64;
+    /// Returns how many bytes have been read.
+    pub(crate) fn covered(&self) -> u64 {
+        self.covered
+    }
 
     /// Takes note that the first `len` bytes of the file are final.
     pub(crate) fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
-        while len - self.boundary >= Self::STEP_BYTES {
-            self.split(file, Self::STEP_BYTES, false)?;
+        let mut block = Vec::new();
+        // The blocks are those of `chunk_file`, so that it can resume the SHA-256 of a later version.
+        while self.covered + BLOCK_BYTES as u64 <= len {
+            self.split(file, &mut block, self.covered + BLOCK_BYTES as u64, false)?;
         }
         Ok(())
     }
@@ -35,24 +41,44 @@ impl GrowingFileChunker {
     /// Returns the result for the complete file, which has `len` bytes.
     pub(crate) fn finish(mut self, file: &File, len: u64) -> io::Result<ChunkedFile> {
         self.advance(file, len)?;
-        self.split(file, len - self.boundary, true)?;
+        self.split(file, &mut Vec::new(), len, true)?;
         Ok(ChunkedFile {
             len,
-            sha256: Sha256(self.hash.finish()),
+            sha256: Sha256(self.hash.state.finish()),
             chunks: self.chunks,
         })
     }
 
-    fn split(&mut self, file: &File, len: u64, is_last: bool) -> io::Result<()> {
-        let mut block = vec![0; usize::try_from(len).map_err(io::Error::other)?];
-        file.read_exact_at(&mut block, self.boundary)?;
-        let (hash, boundary) = (&mut self.hash, &mut self.boundary);
-        let mut on_chunk = |chunk: &ChunkRef, bytes: &[u8]| {
-            hash.update(bytes);
-            *boundary += u64::from(chunk.len);
-            Ok(())
-        };
-        CdcChunker::standard().split_chunks(&block, is_last, &mut self.chunks, &mut on_chunk)?;
+    /// Reads up to `end`. `block` begins at the last boundary, before and after the call.
+    fn split(
+        &mut self,
+        file: &File,
+        block: &mut Vec<u8>,
+        end: u64,
+        is_last: bool,
+    ) -> io::Result<()> {
+        let (known, count) = (block.len(), self.chunks.len());
+        block.resize(
+            usize::try_from(end - self.boundary).map_err(io::Error::other)?,
+            0,
+        );
+        file.read_exact_at(&mut block[known..], self.boundary + known as u64)?;
+        let rest = CdcChunker::standard().split_chunks(
+            block,
+            is_last,
+            &mut self.chunks,
+            &mut |_, _| Ok(()),
+        )?;
+        let cut = block.len() - rest.len();
+        for chunk in &self.chunks[count..] {
+            self.prefix.update(&chunk.id.0);
+        }
+        if cut > 0 {
+            self.hash
+                .append_block(&block[..cut], self.prefix.finalize());
+        }
+        block.drain(..cut);
+        (self.boundary, self.covered) = (self.boundary + cut as u64, end);
         Ok(())
     }
 }
