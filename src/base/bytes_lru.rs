@@ -13,6 +13,7 @@ pub struct BytesLru<K: Hash + Eq, V> {
     values: LruCache<K, (V, usize)>,
     bytes: usize,
     max: usize,
+    value_bytes_max: usize,
 }
 
 impl<K: Hash + Eq, V> BytesLru<K, V> {
@@ -23,6 +24,16 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
             values: LruCache::unbounded(),
             bytes: 0,
             max,
+            value_bytes_max: max / MAX_VALUE_DIVISOR,
+        }
+    }
+
+    /// Like [`Self::new`], but one value may take half of the capacity.
+    #[must_use]
+    pub fn for_few_values(max: usize) -> Self {
+        Self {
+            value_bytes_max: max / 2,
+            ..Self::new(max)
         }
     }
 
@@ -43,9 +54,9 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.values.contains(key)
     }
 
-    /// Inserts a value of size `bytes`. Skips values larger than an eighth of the capacity.
+    /// Inserts a value of size `bytes`. Skips a value that would take too much of the capacity.
     pub fn put(&mut self, key: K, value: V, bytes: usize) {
-        if bytes > self.max / MAX_VALUE_DIVISOR {
+        if bytes > self.value_bytes_max {
             return;
         }
         self.bytes += bytes;

@@ -8,6 +8,7 @@
 pub mod check;
 pub mod closure;
 pub mod gc;
+pub mod id_filter;
 pub mod incoming;
 mod links;
 pub mod objects;

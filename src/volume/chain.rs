@@ -22,10 +22,15 @@ use crate::model::record::model::FileKind;
 use crate::model::record::state::RecordState;
 use crate::model::record::{RecordStore, commit as record_commit};
 use crate::storage::chunk::manifest;
+use crate::storage::git::id_filter::IdFilter;
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::{closure, pack};
 use crate::storage::journal::{HeadRecord, JournalEntry};
 use crate::volume::ancestry::HeadAncestry;
+
+/// An edit in a directory of a few thousand entries still goes into the journal. Recovery finds no
+/// entry of more than 256 KiB behind a damaged one.
+const JOURNALED_BYTES_WITH_TREES_MAX: usize = 192 << 10;
 
 /// Durable storage for commits: the journal and the object store.
 pub trait CommitStorage: Send + Sync {
@@ -185,7 +190,7 @@ impl PreparedCommit {
         let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
         blobs.retain(|b| !b.is_null());
         if let (Some(content), false) = (self.content, blobs.is_empty()) {
-            let (_, named) = collect_unwritten(stage, &base.stage, vec![content])?;
+            let (_, named) = collect_unwritten(stage, &base.stage, vec![content], &blobs)?;
             blobs.retain(|b| !named.contains(b));
         }
         if blobs.is_empty() {
@@ -348,7 +353,8 @@ pub fn make_durable(
     let id = record_commit::encode(stage, new)?;
     roots.push(id);
     // The objects must precede the head record: recovery trusts every head in the journal.
-    let pack = store_objects(context, collect_unwritten(stage, &base.stage, roots)?.0)?;
+    let (objects, _) = collect_unwritten(stage, &base.stage, roots, &BTreeSet::new())?;
+    let pack = store_objects(context, objects)?;
     let record = HeadRecord {
         stamp: s.stamp,
         head: id,
@@ -417,8 +423,11 @@ fn store_objects(
     if objects.is_empty() {
         return Ok(None);
     }
-    let bytes: usize = objects.iter().map(|(_, o)| o.data.len()).sum();
-    if bytes > JOURNALED_COMMIT_BYTES_MAX {
+    let sizes = objects.iter().map(|(_, it)| (it.kind, it.data.len()));
+    let without_trees = sizes.clone().filter(|it| !it.0.is_tree());
+    if without_trees.map(|it| it.1).sum::<usize>() > JOURNALED_COMMIT_BYTES_MAX
+        || sizes.map(|it| it.1).sum::<usize>() > JOURNALED_BYTES_WITH_TREES_MAX
+    {
         flush(context.disk, objects)?;
         return Ok(None);
     }
@@ -470,7 +479,10 @@ fn collect_unwritten(
     stage: &MemoryStore,
     below: &MemoryStore,
     mut stack: Vec<Oid>,
+    sought: &BTreeSet<Oid>,
 ) -> VolumeResult<UnwrittenObjects> {
+    let staged = stage.staged_ids().into_iter().chain(below.staged_ids());
+    let wanted: IdFilter = staged.chain(sought.iter().copied()).collect();
     let mut out = Vec::new();
     let mut seen = HashSet::new();
     while let Some(id) = stack.pop() {
@@ -480,11 +492,11 @@ fn collect_unwritten(
         let Some(o) = stage.staged(&id).or_else(|| below.staged(&id)) else {
             continue;
         };
-        closure::children(&id, &o, &mut stack)?;
+        closure::children_among(&id, &o, |it| wanted.may_contain(it), &mut stack)?;
         out.push((id, o));
     }
     Ok((out, seen))
 }
 
-/// Objects missing from the store, and every id visited while collecting the objects.
+/// Objects missing from the store, and a set that has each sought id to which they refer.
 type UnwrittenObjects = (Vec<(Oid, GitObject)>, HashSet<Oid>);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::base::id::Oid;
 use crate::model::record::model::FileKind;
 use crate::model::record::{RecordError, RecordResult};
-use crate::storage::git::objects::{ObjectKind, ObjectStore, canonical_mode};
+use crate::storage::git::objects::{ObjectKind, ObjectStore, split_mode};
 
 /// Mode of a directory.
 pub const TREE: u32 = 0o040_000;
@@ -109,6 +109,11 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     let mut fresh = fresh.into_iter().peekable();
     let mut out = Vec::with_capacity(data.len() + 64 * edits.len());
     let mut rest = data;
+    // Most entries of a wide tree are ruled out without a search in the edits.
+    let mut is_edited = [false; 1 << 12];
+    let place =
+        |name: &[u8]| (name.iter()).fold(0, |sum, b| (sum * 31 + usize::from(*b)) % (1 << 12));
+    edits.keys().for_each(|name| is_edited[place(name)] = true);
     while !rest.is_empty() {
         let entry = rest;
         let (mode, name, _) = next(&mut rest)?;
@@ -117,7 +122,7 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
         while let Some(e) = fresh.next_if(|e| order((&e.name, e.is_tree()), here).is_lt()) {
             push(&mut out, e);
         }
-        if !edits.contains_key(name) {
+        if !is_edited[place(name)] || !edits.contains_key(name) {
             out.extend_from_slice(entry);
         }
     }
@@ -148,6 +153,9 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
         let (mode, found, oid) = next(&mut rest).ok_or_else(|| malformed(id))?;
         if found == name {
             return Ok(Some(TreeEntry::new(mode, name, oid)));
+        }
+        if order((found, mode == TREE), (name, true)).is_gt() {
+            break;
         }
     }
     Ok(None)
@@ -184,18 +192,13 @@ pub fn parse(mut data: &[u8]) -> Option<Vec<TreeEntry>> {
     Some(entries)
 }
 
+#[inline]
 fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
-    let space = data.iter().position(|b| *b == b' ')?;
-    let (mode, rest) = data.split_at_checked(space)?;
-    let rest = rest.get(1..)?;
-    let end = rest.iter().position(|b| *b == 0)?;
-    let (name, rest) = rest.split_at_checked(end)?;
-    let (id, rest) = rest.get(1..)?.split_at_checked(20)?;
-    if name.is_empty() || name.contains(&b'/') {
-        return None;
-    }
+    let (mode, rest) = split_mode(data)?;
+    let (name, rest) = rest.split_at(rest.iter().position(|b| matches!(b, 0 | b'/'))?);
+    let (id, rest) = rest.strip_prefix(&[0])?.split_first_chunk::<20>()?;
     *data = rest;
-    Some((canonical_mode(mode)?, name, Oid::try_from(id).ok()?))
+    (!name.is_empty()).then_some((mode, name, Oid::from(*id)))
 }
 
 /// Sorts and encodes `entries`.
@@ -244,6 +247,11 @@ mod tests {
             gone in entries(),
         ) {
             let tree = encode(old.iter().map(|(n, e)| entry(n, *e)).collect());
+            let store = crate::storage::git::objects::MemoryStore::default();
+            let id = store.put(ObjectKind::Tree, tree.clone()).unwrap();
+            for name in old.keys().chain(new.keys()) {
+                prop_assert_eq!(find(&store, &id, name).unwrap(), old.get(name).map(|it| entry(name, *it)));
+            }
             let mut edits: GitTreeEdits = gone.into_keys().map(|n| (n, None)).collect();
             edits.extend(new.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))));
             let mut all: GitTreeEdits = old.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))).collect();

@@ -1,7 +1,5 @@
 //! Validates received objects so every repository passes `git fsck --strict`.
 
-use std::collections::HashSet;
-
 use super::links;
 use super::objects::{ObjectError, ObjectKind};
 use crate::base::id::Oid;
@@ -24,25 +22,26 @@ pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError
 /// # Errors
 /// Fails if git would reject the tree.
 pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
-    let (mut names, mut last_key) = (HashSet::new(), Vec::new());
-    for entry in links::parse_tree(id, data)? {
+    // The earlier names that begin the current one. Only they can be a file and a directory at once.
+    let mut prefixes: Vec<&[u8]> = Vec::new();
+    let mut last: Option<links::TreeLink<'_>> = None;
+    for entry in links::parse_tree(id, data) {
+        let entry = entry?;
         let name = entry.name;
-        // Git sorts a directory as if its name ended in a slash.
-        let is_tree = entry.kind == ObjectKind::Tree;
-        let suffix: &[u8] = if is_tree { b"/" } else { b"" };
-        let key = [name, suffix].concat();
+        while prefixes.pop_if(|it| !name.starts_with(it)).is_some() {}
         let why = if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
             "an entry has an invalid file name"
         } else if name.eq_ignore_ascii_case(b".git") {
             "an entry is named '.git'"
         } else if entry.id.is_null() {
             "an entry has the null id"
-        } else if last_key >= key {
+        } else if last.is_some_and(|it| it.order(&entry).is_ge()) {
             "its entries are out of order"
-        } else if !names.insert(name) {
+        } else if prefixes.last() == Some(&name) {
             "two entries have the same name"
         } else {
-            last_key = key;
+            prefixes.push(name);
+            last = Some(entry);
             continue;
         };
         return Err(ObjectError::malformed(id, "a tree", why));
@@ -74,6 +73,12 @@ mod tests {
             [entry("100644", "b"), entry("100644", "a")].concat(),
             [entry("100644", "a"), entry("100644", "a")].concat(),
             [entry("100644", "a"), entry("40000", "a")].concat(),
+            [
+                entry("100644", "a"),
+                entry("40000", "a.b"),
+                entry("40000", "a"),
+            ]
+            .concat(),
             entry("100644", ".GIT"),
             entry("100644", ".."),
             entry("100644", "a/b"),

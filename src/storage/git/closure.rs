@@ -5,14 +5,18 @@
 //! from old history, but never omits a needed object.
 
 mod similar;
+mod verify;
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
-use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
+pub use self::verify::{verify, verify_around};
+use super::id_filter::IdFilter;
+use super::links::{CommitLinks, TreeCursor, parse_commit, parse_tag, parse_tree};
 use super::objects::{CutStore, GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 use crate::base::id::Oid;
 
@@ -239,6 +243,7 @@ pub fn missing_with_predecessors(
             _ => trees.listed.extend(trees.seen.insert(id).then_some(id)),
         }
     }
+    trees.note_known_entries()?;
     trees.find_moved(objs, their_roots);
     tags.retain(|t| !known_tags.contains(t));
     let mut all = tags;
@@ -261,8 +266,10 @@ pub fn missing_with_predecessors(
 struct MissingTreeWalk {
     listed: Vec<Oid>,
     seen: HashSet<Oid>,
-    /// Objects referenced by the peer's trees read so far.
+    /// Objects that the peer has. Complete only for those that are listed.
     old: HashSet<Oid>,
+    /// The peer's trees that were compared.
+    their_trees: HashMap<Oid, Arc<Vec<u8>>>,
     predecessors: HashMap<Oid, Oid>,
     saved_files: Vec<SavedFile>,
     /// The trees at paths where no base has one, and the number of their entries.
@@ -275,9 +282,11 @@ type TreeEntryMap = BTreeMap<Vec<u8>, (Oid, ObjectKind)>;
 
 fn read_entries(objs: &dyn ObjectStore, id: &Oid) -> Result<TreeEntryMap, ObjectError> {
     let data = objs.get(id, ObjectKind::Tree)?;
-    let entries = parse_tree(id, &data)?.into_iter();
-    let stored = entries.filter(|e| e.kind != ObjectKind::Commit);
-    Ok(stored.map(|e| (e.name.to_vec(), (e.id, e.kind))).collect())
+    let entries = parse_tree(id, &data);
+    let stored = entries.filter(|it| !it.as_ref().is_ok_and(|it| it.kind.is_commit()));
+    stored
+        .map(|it| it.map(|it| (it.name.to_vec(), (it.id, it.kind))))
+        .collect()
 }
 
 impl MissingTreeWalk {
@@ -299,29 +308,33 @@ impl MissingTreeWalk {
             self.predecessors
                 .extend(bases.first().map(|it| (new, it.0)));
             let mut old = Vec::new();
-            for (b, theirs) in &bases {
-                let e = read_entries(objs, b)?;
+            for (base, theirs) in &bases {
+                let data = objs.get(base, ObjectKind::Tree)?;
                 if *theirs {
-                    self.old.insert(*b);
-                    self.old.extend(e.values().map(|(id, _)| *id));
+                    self.their_trees.insert(*base, data.clone());
                 }
-                old.push((e, *theirs));
+                old.push(data);
             }
-            let mut changed = Vec::new();
-            let entries = read_entries(objs, &new)?;
-            if bases.is_empty() {
-                self.placed_trees.push(new);
-                self.placed_entries += entries.len();
-            }
-            for (name, (id, kind)) in entries {
-                let before =
-                    (old.iter()).filter_map(|(base, theirs)| Some((*base.get(&name)?, *theirs)));
-                if before.clone().any(|((old_id, _), _)| old_id == id) {
+            let mut cursors: Vec<_> = old.iter().map(|it| TreeCursor(it)).collect();
+            let (mut changed, mut before) = (Vec::new(), Vec::new());
+            self.placed_trees.extend(bases.is_empty().then_some(new));
+            let data = objs.get(&new, ObjectKind::Tree)?;
+            for entry in parse_tree(&new, &data) {
+                let entry = entry?;
+                let (id, kind) = (entry.id, entry.kind);
+                if kind == ObjectKind::Commit {
                     continue;
                 }
-                let mut before = before
-                    .filter(|(entry, _)| entry.1 == kind)
-                    .map(|(entry, theirs)| (entry.0, theirs));
+                self.placed_entries += usize::from(bases.is_empty());
+                before.clear();
+                for (cursor, (_, theirs)) in cursors.iter_mut().zip(&bases) {
+                    let found = cursor.seek(&entry).filter(|it| it.1 == kind);
+                    before.extend(found.map(|it| (it.0, *theirs)));
+                }
+                if before.iter().any(|it| it.0 == id) {
+                    continue;
+                }
+                let (name, mut before) = (entry.name.to_vec(), before.iter().copied());
                 if kind == ObjectKind::Tree {
                     let trees: Vec<_> = before.collect();
                     let above = path.as_ref().filter(|it| it.len() < DEPTH_MAX);
@@ -339,6 +352,21 @@ impl MissingTreeWalk {
                         let path = [&path[..], &[name]].concat();
                         SavedFile { blob, parent, path }
                     }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds to `old` the listed objects that the compared trees of the peer have under any name.
+    fn note_known_entries(&mut self) -> Result<(), ObjectError> {
+        let listed: IdFilter = self.listed.iter().copied().collect();
+        for (tree, data) in std::mem::take(&mut self.their_trees) {
+            self.old.insert(tree);
+            for entry in parse_tree(&tree, &data) {
+                let entry = entry?;
+                if listed.may_contain(&entry.id) && entry.kind != ObjectKind::Commit {
+                    self.old.insert(entry.id);
+                }
             }
         }
         Ok(())
@@ -378,6 +406,19 @@ impl MissingTreeWalk {
 /// # Errors
 /// Fails if the object is malformed.
 pub fn children(id: &Oid, o: &GitObject, out: &mut Vec<Oid>) -> Result<(), ObjectError> {
+    children_among(id, o, |_| true, out)
+}
+
+/// Like [`children`], but leaves out the entries of a tree that are not `wanted`.
+///
+/// # Errors
+/// Fails if the object is malformed.
+pub fn children_among(
+    id: &Oid,
+    o: &GitObject,
+    wanted: impl Fn(&Oid) -> bool,
+    out: &mut Vec<Oid>,
+) -> Result<(), ObjectError> {
     match o.kind {
         ObjectKind::Blob => {}
         ObjectKind::Tag => out.push(parse_tag(id, &o.data)?.0),
@@ -387,96 +428,21 @@ pub fn children(id: &Oid, o: &GitObject, out: &mut Vec<Oid>) -> Result<(), Objec
             out.extend(c.parents);
         }
         ObjectKind::Tree => {
-            let all = parse_tree(id, &o.data)?.into_iter();
-            out.extend(all.filter(|e| e.kind != ObjectKind::Commit).map(|e| e.id));
+            for entry in parse_tree(id, &o.data) {
+                let entry = entry?;
+                if wanted(&entry.id) && entry.kind != ObjectKind::Commit {
+                    out.push(entry.id);
+                }
+            }
         }
     }
     Ok(())
 }
 
-/// Checks connectivity: every object reachable from `want` or `new` must be in `new` or `held`.
-///
-/// Objects in `held` must have a complete closure, and `objs` must contain the new objects. New
-/// objects unreachable from `want` are checked too, because later checks trust every stored object.
-///
-/// # Errors
-/// Reports the first missing or malformed object.
-pub fn verify(
-    objs: &dyn ObjectStore,
-    held: &dyn ObjectStore,
-    want: &[Oid],
-    new: &BTreeSet<Oid>,
-) -> Result<(), ObjectError> {
-    verify_around(objs, held, want, new, &RemovedObjects::default()).map(drop)
-}
-
-/// Like [`verify`], but excuses the `removed` objects. Returns the new commits that lack a parent.
-///
-/// # Errors
-/// See [`verify`].
-pub fn verify_around(
-    objs: &dyn ObjectStore,
-    held: &dyn ObjectStore,
-    want: &[Oid],
-    new: &BTreeSet<Oid>,
-    removed: &RemovedObjects,
-) -> Result<BTreeSet<Oid>, ObjectError> {
-    let mut shallow = BTreeSet::new();
-    let roots = new.iter().chain(want);
-    let mut stack: Vec<(Oid, Option<ObjectKind>)> = roots.map(|id| (*id, None)).collect();
-    let mut seen = HashSet::new();
-    while let Some((id, expected)) = stack.pop() {
-        if !seen.insert((id, expected)) {
-            continue;
-        }
-        if !new.contains(&id) {
-            if held.has(&id)? || expected == Some(ObjectKind::Blob) && removed.blobs.contains(&id) {
-                continue;
-            }
-            return Err(ObjectError::Missing(id));
-        }
-        if expected == Some(ObjectKind::Blob) && !objs.may_be_non_blob(&id) {
-            // The blob was hashed on receipt and has no structure to check.
-            continue;
-        }
-        let o = objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
-        if expected.is_some_and(|k| k != o.kind) {
-            let expected = "of the kind declared by its parent";
-            return Err(ObjectError::malformed(&id, expected, o.kind));
-        }
-        match o.kind {
-            ObjectKind::Blob => {}
-            ObjectKind::Tag => {
-                let (target, kind) = parse_tag(&id, &o.data)?;
-                stack.push((target, Some(kind)));
-            }
-            ObjectKind::Commit => {
-                let l = read_links(objs, &id)?;
-                stack.push((l.tree, Some(ObjectKind::Tree)));
-                for parent in l.parents {
-                    if removed.edges.contains(&(id, parent))
-                        && !new.contains(&parent)
-                        && !held.has(&parent)?
-                    {
-                        shallow.insert(id);
-                    } else {
-                        stack.push((parent, Some(ObjectKind::Commit)));
-                    }
-                }
-            }
-            ObjectKind::Tree => {
-                super::check::tree(&id, &o.data)?;
-                for (child, kind) in read_entries(objs, &id)?.into_values() {
-                    stack.push((child, Some(kind)));
-                }
-            }
-        }
-    }
-    Ok(shallow)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::storage::git::objects::MemoryStore;
 
@@ -525,6 +491,48 @@ mod tests {
             verify(&m, &MemoryStore::default(), &[c2], &fewer),
             Err(ObjectError::Missing(id)) if id == a
         ));
+    }
+
+    #[test]
+    fn a_missing_entry_is_found_in_every_version_of_a_history() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let (all, names) = (MemoryStore::default(), ["a", "a.b", "a0", "b", "c"]);
+        let (mut blobs, mut commits) = (vec![blob(&all, "first"); names.len()], Vec::new());
+        for step in 0..30 {
+            blobs[random.usize(..names.len())] = blob(&all, &random.u8(..12).to_string());
+            let files: Vec<_> = names
+                .iter()
+                .zip(&blobs)
+                .map(|it| ("100644", *it.0, *it.1))
+                .collect();
+            let root = tree(
+                &all,
+                &[("40000", "dir", tree(&all, &files[random.usize(..2)..]))],
+            );
+            commits.push(commit(&all, root, commits.last().copied().as_slice(), step));
+        }
+        let (held, head) = (MemoryStore::default(), [commits[29]]);
+        for id in missing(&all, &[commits[3]], &[]).unwrap() {
+            held.insert(id, all.staged(&id).unwrap());
+        }
+        let mut new = BTreeSet::from_iter(missing(&all, &head, &[commits[3]]).unwrap());
+        new.retain(|id| !held.has(id).unwrap());
+        assert_eq!(
+            new.len() + held.count(),
+            missing(&all, &head, &[]).unwrap().len()
+        );
+        let check = |new: &BTreeSet<Oid>| {
+            let received = MemoryStore::default();
+            received.absorb(&held);
+            new.iter()
+                .for_each(|id| received.insert(*id, all.staged(id).unwrap()));
+            verify(&received, &held, &head, new)
+        };
+        check(&new).unwrap();
+        for id in &new {
+            let fewer = new.iter().copied().filter(|it| it != id).collect();
+            assert!(matches!(check(&fewer), Err(ObjectError::Missing(it)) if it == *id));
+        }
     }
 
     #[test]

@@ -32,6 +32,8 @@ const BUFFERED_BLOB_BYTES_MAX: u64 = 1 << 20;
 const STRUCTURE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of objects in a stream.
 const OBJECTS_MAX: u32 = 50_000_000;
+/// A pack with more objects is a history, most of which nobody reads soon.
+const CACHED_PACK_OBJECTS_MAX: usize = 4096;
 /// Longest header of an entry, which holds 60 bits of size.
 const ENTRY_HEADER_BYTES_MAX: usize = 9;
 
@@ -409,7 +411,14 @@ impl QuarantinedPack {
         let shallow = closure::verify_around(&with, repo, want, &self.ids, removed)?;
         sync_existing()?;
         repo.add_shallow(shallow)?;
+        let prune_count = repo.prune_count();
         repo.install(self.pack.index_and_sync()?)?;
+        // The merge reads these next, and the next fetch needs the trees as its bases.
+        if self.ids.len() <= CACHED_PACK_OBJECTS_MAX {
+            for (id, object) in self.structure.into_objects() {
+                repo.cache_object(&id, &object, prune_count);
+            }
+        }
         Ok(())
     }
 

@@ -3,7 +3,9 @@
 //! Invariant: every object that git accepts in a push parses here. Replication walks all pushed
 //! history, so the parsers skip what a walk does not need: identities, other headers, messages.
 
-use super::objects::{ObjectError, ObjectKind, canonical_mode};
+use std::cmp::Ordering;
+
+use super::objects::{ObjectError, ObjectKind, split_mode};
 use crate::base::id::Oid;
 
 /// The commit fields needed for a history walk.
@@ -18,11 +20,54 @@ pub(super) struct CommitLinks {
 }
 
 /// One entry of a tree.
+#[derive(Clone, Copy)]
 pub(super) struct TreeLink<'a> {
     pub(super) name: &'a [u8],
     pub(super) id: Oid,
     /// `Commit` stands for a submodule, whose object is in another repository.
     pub(super) kind: ObjectKind,
+    /// The whole entry.
+    bytes: &'a [u8],
+}
+
+impl TreeLink<'_> {
+    /// Compares entries in git's order, which sorts a directory as if its name ended in a slash.
+    pub(super) fn order(&self, other: &TreeLink<'_>) -> Ordering {
+        let common = self.name.len().min(other.name.len());
+        let next = |it: &TreeLink<'_>| match it.name.get(common) {
+            None => it.kind.is_tree().then_some(b'/'),
+            byte => byte.copied(),
+        };
+        (self.name[..common].cmp(&other.name[..common]))
+            .then_with(|| next(self).cmp(&next(other)))
+            .then_with(|| self.name.len().cmp(&other.name.len()))
+    }
+}
+
+/// Looks up the entries of one tree in another, in a single pass over both.
+pub(super) struct TreeCursor<'a>(pub(super) &'a [u8]);
+
+impl<'a> TreeCursor<'a> {
+    /// Returns the id and the kind at the place of `wanted`, which must come after the earlier ones.
+    /// Misses entries of a tree that is malformed or out of order.
+    pub(super) fn seek(&mut self, wanted: &TreeLink<'_>) -> Option<(Oid, ObjectKind)> {
+        loop {
+            if let Some(rest) = self.0.strip_prefix(wanted.bytes) {
+                self.0 = rest;
+                return Some((wanted.id, wanted.kind));
+            }
+            let mut rest: &'a [u8] = self.0;
+            let entry = take_entry(&mut rest)?;
+            let order = entry.order(wanted);
+            if order.is_gt() {
+                return None;
+            }
+            self.0 = rest;
+            if order.is_eq() {
+                return Some((entry.id, entry.kind));
+            }
+        }
+    }
 }
 
 fn unreadable(id: &Oid, expected: &'static str) -> ObjectError {
@@ -63,30 +108,39 @@ pub(super) fn parse_tag(id: &Oid, data: &[u8]) -> Result<(Oid, ObjectKind), Obje
     target.zip(kind).ok_or_else(|| unreadable(id, "a tag"))
 }
 
+/// Returns the entries of a tree. An error is the last item.
 pub(super) fn parse_tree<'a>(
     id: &Oid,
     mut data: &'a [u8],
-) -> Result<Vec<TreeLink<'a>>, ObjectError> {
-    let mut entries = Vec::new();
-    while !data.is_empty() {
-        entries.push(take_entry(&mut data).ok_or_else(|| unreadable(id, "a tree"))?);
-    }
-    Ok(entries)
+) -> impl Iterator<Item = Result<TreeLink<'a>, ObjectError>> {
+    std::iter::from_fn(move || {
+        if data.is_empty() {
+            return None;
+        }
+        Some(take_entry(&mut data).ok_or_else(|| {
+            data = &[];
+            unreadable(id, "a tree")
+        }))
+    })
 }
 
+#[inline]
 fn take_entry<'a>(data: &mut &'a [u8]) -> Option<TreeLink<'a>> {
-    let (mode, rest) = data.split_at(data.iter().position(|b| *b == b' ')?);
+    let (mode, rest) = split_mode(data)?;
     let (name, rest) = rest.split_at(rest.iter().position(|b| *b == 0)?);
-    let (id, rest) = rest.get(1..)?.split_at_checked(20)?;
+    let (id, rest) = rest.get(1..)?.split_first_chunk::<20>()?;
+    let bytes = &data[..data.len() - rest.len()];
     *data = rest;
-    let kind = match canonical_mode(mode)? {
+    let kind = match mode {
         0o040_000 => ObjectKind::Tree,
         0o160_000 => ObjectKind::Commit,
         _ => ObjectKind::Blob,
     };
+    let id = Oid::from(*id);
     Some(TreeLink {
-        name: name.get(1..)?,
-        id: Oid::try_from(id).ok()?,
+        name,
+        id,
         kind,
+        bytes,
     })
 }

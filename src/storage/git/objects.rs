@@ -158,6 +158,17 @@ pub fn canonical_mode(text: &[u8]) -> Option<u32> {
     })
 }
 
+/// Returns the mode with which a tree entry begins, and what follows its space.
+#[inline]
+#[must_use]
+pub fn split_mode(entry: &[u8]) -> Option<(u32, &[u8])> {
+    if let Some(rest) = entry.strip_prefix(b"100644 ") {
+        return Some((0o100_644, rest));
+    }
+    let (mode, rest) = entry.split_at(entry.iter().position(|b| *b == b' ')?);
+    Some((canonical_mode(mode)?, &rest[1..]))
+}
+
 /// An in-memory object store, used for staging new objects and in tests. Lookups fall back to an
 /// optional base store.
 #[derive(Default)]
@@ -199,6 +210,12 @@ impl MemoryStore {
         for (id, object) in objects {
             self.insert(id, object);
         }
+    }
+
+    /// Returns the ids of the staged objects.
+    #[must_use]
+    pub fn staged_ids(&self) -> Vec<Oid> {
+        read_lock(&self.map).keys().copied().collect()
     }
 
     /// Returns the number of staged objects.

@@ -36,6 +36,12 @@ const DELTA_DEPTH_MAX: u8 = 32;
 /// A smaller object is read faster whole, and a delta would save little.
 const DELTA_OBJECT_BYTES_MIN: usize = 1024;
 
+/// A longer tree is stored without compression. Most of it is ids, and each commit stores a new version.
+const COMPRESSED_TREE_BYTES_MAX: usize = 32 << 10;
+
+/// The most output of one call of zlib.
+const ZLIB_STEP_BYTES: usize = 256 << 10;
+
 /// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
 
@@ -498,12 +504,27 @@ impl EntryEncoder {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         header.write_to(data.len() as u64, out)?;
-        self.0.reset();
+        let mut stored;
+        let zlib = if header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
+            stored = Compress::new(Compression::none(), true);
+            &mut stored
+        } else {
+            self.0.reset();
+            &mut self.0
+        };
         loop {
-            let done = usize::try_from(self.0.total_in()).map_err(io::Error::other)?;
-            let rest = data.get(done..).unwrap_or_default();
-            out.reserve((rest.len() / 2).max(256));
-            let status = self.0.compress_vec(rest, out, FlushCompress::Finish);
+            let done = usize::try_from(zlib.total_in()).map_err(io::Error::other)?;
+            let (rest, start, before) = (
+                data.get(done..).unwrap_or_default(),
+                out.len(),
+                zlib.total_out(),
+            );
+            // `compress_vec` would clear all spare capacity, which is that of the largest entry so far.
+            out.resize(start + (rest.len() + 256).min(ZLIB_STEP_BYTES), 0);
+            let status = zlib.compress(rest, &mut out[start..], FlushCompress::Finish);
+            out.truncate(
+                start + usize::try_from(zlib.total_out() - before).map_err(io::Error::other)?,
+            );
             if status.map_err(io::Error::other)? == Status::StreamEnd {
                 return Ok(());
             }

@@ -18,11 +18,11 @@ use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
 use super::salvage::ObjectSalvager;
 use super::tail::{HeldBacklog, HeldObjects};
-use crate::base::bytes_lru::BytesLru;
 use crate::base::durable;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
 
+mod cache;
 mod leases;
 mod prefix;
 mod ref_files;
@@ -36,12 +36,6 @@ type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
 /// Maximum number of open packs. gix fixes the limit when opening the store.
 const PACKS_MAX: u16 = 8192;
-/// Largest object kept in the cache of decoded objects.
-const CACHED_OBJECT_BYTES_MAX: usize = 64 << 10;
-/// Capacity of the cache of decoded objects.
-const CACHED_BYTES_MAX: usize = 32 << 20;
-/// Cache overhead per object, in bytes.
-const CACHE_ENTRY_OVERHEAD: usize = 128;
 /// Limits on unscanned packs and objects. Reaching either limit triggers a rescan.
 const UNSCANNED_PACKS_MAX: usize = 64;
 const UNSCANNED_OBJECTS_MAX: usize = 100_000;
@@ -53,7 +47,7 @@ pub struct BareRepo {
     path: PathBuf,
     store: Arc<gix::odb::Store>,
     idle: Mutex<OdbHandlePool>,
-    recent: Mutex<BytesLru<Oid, GitObject>>,
+    recent: Mutex<cache::ObjectCache>,
     unscanned: RwLock<UnscannedPacks>,
     tail: RwLock<HeldObjects>,
     /// Serializes [`Self::flush_held`].
@@ -163,7 +157,7 @@ impl BareRepo {
             path: path.to_owned(),
             store: Arc::new(store),
             idle: Mutex::default(),
-            recent: Mutex::new(BytesLru::new(CACHED_BYTES_MAX)),
+            recent: Mutex::default(),
             unscanned: RwLock::default(),
             tail: RwLock::default(),
             flushing: Mutex::default(),
@@ -263,7 +257,7 @@ impl BareRepo {
     /// Empties the cache of decoded objects at the start and the end of a prune.
     pub(super) fn forget_removed_objects(&self) {
         let mut recent = lock(&self.recent);
-        *recent = BytesLru::new(CACHED_BYTES_MAX);
+        *recent = cache::ObjectCache::default();
         self.prune_count.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -344,13 +338,10 @@ impl BareRepo {
     }
 
     /// Caches an object that was read when [`Self::prune_count`] returned `prune_count`.
-    fn cache_object(&self, id: &Oid, object: &GitObject, prune_count: u64) {
-        if object.data.len() <= CACHED_OBJECT_BYTES_MAX {
-            let mut recent = lock(&self.recent);
-            if prune_count == self.prune_count() {
-                let bytes = object.data.len() + CACHE_ENTRY_OVERHEAD;
-                recent.put(*id, object.clone(), bytes);
-            }
+    pub(super) fn cache_object(&self, id: &Oid, object: &GitObject, prune_count: u64) {
+        let mut recent = lock(&self.recent);
+        if prune_count == self.prune_count() {
+            recent.put(*id, object.clone());
         }
     }
 
@@ -431,11 +422,8 @@ impl BareRepo {
         }
         self.write_pack(&objects)?;
         let mut recent = lock(&self.recent);
-        for (id, o) in objects {
-            if o.data.len() <= CACHED_OBJECT_BYTES_MAX {
-                let bytes = o.data.len() + CACHE_ENTRY_OVERHEAD;
-                recent.put(id, o, bytes);
-            }
+        for (id, object) in objects {
+            recent.put(id, object);
         }
         Ok(())
     }
@@ -530,7 +518,7 @@ impl ObjectStore for BareRepo {
     }
 
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
-        if lock(&self.recent).contains(id) {
+        if lock(&self.recent).peek(id).is_some() {
             return Ok(true);
         }
         if self.find_held(id).is_some() || self.find_unscanned(id).is_some() {

@@ -1,0 +1,128 @@
+//! Checks that received objects refer only to objects that exist.
+//!
+//! An entry that a tree shares with its earlier version is not looked up again, so the lookups follow
+//! the size of the change. Invariant: that version is stored, or its entries have been queued already.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::read_links;
+use crate::base::id::Oid;
+use crate::storage::git::links::{TreeCursor, parse_tag, parse_tree};
+use crate::storage::git::objects::{
+    GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects,
+};
+
+/// An object, the kind that its referrer declares, and for a tree what was at its path before.
+type PendingObject = (Oid, Option<ObjectKind>, Option<Oid>);
+
+/// Checks connectivity: every object reachable from `want` or `new` must be in `new` or `held`.
+///
+/// Objects in `held` must have a complete closure, and `objs` must contain the new objects, whose
+/// format was checked on receipt. New
+/// objects unreachable from `want` are checked too, because later checks trust every stored object.
+///
+/// # Errors
+/// Reports the first missing or malformed object.
+pub fn verify(
+    objs: &dyn ObjectStore,
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    new: &BTreeSet<Oid>,
+) -> Result<(), ObjectError> {
+    verify_around(objs, held, want, new, &RemovedObjects::default()).map(drop)
+}
+
+/// Like [`verify`], but excuses the `removed` objects. Returns the new commits that lack a parent.
+///
+/// # Errors
+/// See [`verify`].
+pub fn verify_around(
+    objs: &dyn ObjectStore,
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    new: &BTreeSet<Oid>,
+    removed: &RemovedObjects,
+) -> Result<BTreeSet<Oid>, ObjectError> {
+    let (mut shallow, mut seen, mut queued_trees) =
+        (BTreeSet::new(), HashSet::new(), HashSet::new());
+    let roots = new.iter().chain(want);
+    let mut stack: Vec<PendingObject> = roots.map(|id| (*id, None, None)).collect();
+    while let Some((id, expected, earlier)) = stack.pop() {
+        let is_done = expected.is_none() && queued_trees.contains(&id);
+        if is_done || !seen.insert((id, expected)) {
+            continue;
+        }
+        if !new.contains(&id) {
+            if held.has(&id)? || expected == Some(ObjectKind::Blob) && removed.blobs.contains(&id) {
+                continue;
+            }
+            return Err(ObjectError::Missing(id));
+        }
+        if expected.is_none_or(|it| it.is_blob()) && !objs.may_be_non_blob(&id) {
+            // The blob was hashed on receipt and has no structure to check.
+            continue;
+        }
+        let o = objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
+        if expected.is_some_and(|k| k != o.kind) {
+            let expected = "of the kind declared by its parent";
+            return Err(ObjectError::malformed(&id, expected, o.kind));
+        }
+        match o.kind {
+            ObjectKind::Blob => {}
+            ObjectKind::Tag => {
+                let (target, kind) = parse_tag(&id, &o.data)?;
+                stack.push((target, Some(kind), None));
+            }
+            ObjectKind::Commit => {
+                let l = read_links(objs, &id)?;
+                let first_parent = l.parents.first().and_then(|it| read_links(objs, it).ok());
+                // The parents are pushed last, so that their trees are checked first.
+                stack.push((
+                    l.tree,
+                    Some(ObjectKind::Tree),
+                    first_parent.map(|it| it.tree),
+                ));
+                for parent in l.parents {
+                    if removed.edges.contains(&(id, parent))
+                        && !new.contains(&parent)
+                        && !held.has(&parent)?
+                    {
+                        shallow.insert(id);
+                    } else {
+                        stack.push((parent, Some(ObjectKind::Commit), None));
+                    }
+                }
+            }
+            ObjectKind::Tree => {
+                let earlier = earlier.filter(|it| !new.contains(it) || queued_trees.contains(it));
+                queue_entries(objs, (&id, &o), earlier, &mut stack)?;
+                queued_trees.insert(id);
+            }
+        }
+    }
+    Ok(shallow)
+}
+
+/// Queues the entries of a tree that its `earlier` version lacks.
+fn queue_entries(
+    objs: &dyn ObjectStore,
+    (id, tree): (&Oid, &GitObject),
+    earlier: Option<Oid>,
+    stack: &mut Vec<PendingObject>,
+) -> Result<(), ObjectError> {
+    // An unreadable version only costs time.
+    let read = |it: Oid| objs.get(&it, ObjectKind::Tree).ok();
+    let earlier = earlier.and_then(read);
+    let mut cursor = TreeCursor(earlier.as_ref().map_or(&[], |it| it));
+    for entry in parse_tree(id, &tree.data) {
+        let entry = entry?;
+        let before = cursor
+            .seek(&entry)
+            .filter(|it| it.1 == entry.kind)
+            .map(|it| it.0);
+        if entry.kind != ObjectKind::Commit && before != Some(entry.id) {
+            stack.push((entry.id, Some(entry.kind), before));
+        }
+    }
+    Ok(())
+}

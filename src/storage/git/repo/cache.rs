@@ -1,0 +1,49 @@
+//! The cache of decoded objects.
+
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::Oid;
+use crate::storage::git::objects::GitObject;
+
+/// Largest object in the cache of small objects.
+const SMALL_OBJECT_BYTES_MAX: usize = 64 << 10;
+const SMALL_OBJECTS_BYTES: usize = 32 << 20;
+/// Room for the last three versions of a directory with 200,000 entries.
+const WIDE_TREES_BYTES: usize = 24 << 20;
+/// Overhead per object, in bytes.
+const ENTRY_BYTES: usize = 128;
+
+/// Recently used objects. Wide trees are kept apart, because a few would displace all others.
+#[derive(Debug)]
+pub(super) struct ObjectCache {
+    small: BytesLru<Oid, GitObject>,
+    wide_trees: BytesLru<Oid, GitObject>,
+}
+
+impl Default for ObjectCache {
+    fn default() -> Self {
+        Self {
+            small: BytesLru::new(SMALL_OBJECTS_BYTES),
+            wide_trees: BytesLru::for_few_values(WIDE_TREES_BYTES),
+        }
+    }
+}
+
+impl ObjectCache {
+    /// Returns an object, and marks it as used.
+    pub(super) fn get(&mut self, id: &Oid) -> Option<&GitObject> {
+        self.small.get(id).or_else(|| self.wide_trees.get(id))
+    }
+
+    pub(super) fn peek(&self, id: &Oid) -> Option<&GitObject> {
+        self.small.peek(id).or_else(|| self.wide_trees.peek(id))
+    }
+
+    pub(super) fn put(&mut self, id: Oid, object: GitObject) {
+        let bytes = object.data.len() + ENTRY_BYTES;
+        if object.data.len() <= SMALL_OBJECT_BYTES_MAX {
+            self.small.put(id, object, bytes);
+        } else if object.kind.is_tree() {
+            self.wide_trees.put(id, object, bytes);
+        }
+    }
+}
