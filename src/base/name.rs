@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::limit::NAME_BYTES_MAX;
 
@@ -15,7 +16,7 @@ pub const SNAPSHOT_DIR_NAME: &[u8] = b".cellfs";
 /// The bytes need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
-pub struct EntryName(Box<[u8]>);
+pub struct EntryName(SmallVec<[u8; 23]>);
 
 /// Error for an invalid directory entry name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +46,7 @@ impl EntryName {
                 String::from_utf8_lossy(&bytes).into_owned(),
             ));
         }
-        Ok(Self(bytes.into_boxed_slice()))
+        Ok(Self(SmallVec::from_slice(&bytes)))
     }
 
     /// The bytes of the name.

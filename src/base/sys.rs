@@ -41,6 +41,15 @@ pub fn start_writeback(file: &File, range: std::ops::Range<u64>) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), start, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// Gives the allocator's free pages back to the kernel. glibc keeps all that lie below a used one.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes an integer, and locks each arena while it works on it.
+    unsafe {
+        libc::malloc_trim(0)
+    };
+}
+
 fn check_return(returned: libc::c_int) -> io::Result<()> {
     match returned {
         -1 => Err(io::Error::last_os_error()),

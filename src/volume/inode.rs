@@ -289,7 +289,7 @@ pub struct VolumeInode {
     #[serde(skip)]
     pub data: InodeContent,
     /// Set while programs may have passthrough access to the overlay file.
-    pub passthrough: Option<PassthroughState>,
+    pub passthrough: Option<Box<PassthroughState>>,
     /// State of the kernel's page cache.
     pub pages: PageCacheState,
     /// Set while the content has uncommitted writes.
@@ -485,7 +485,8 @@ impl InodeMap {
     }
 
     /// Inserts an inode, replacing any inode with the same number.
-    pub fn insert(&mut self, ino: InodeNumber, inode: VolumeInode) {
+    pub fn insert(&mut self, ino: InodeNumber, mut inode: VolumeInode) {
+        inode.shown.versions.shrink_to_fit();
         self.0.insert(ino, Box::new(inode));
     }
 

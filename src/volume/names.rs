@@ -456,6 +456,7 @@ impl VolumeInode {
         self.attr.atime = old.atime;
         self.link_count = link_count_of(&s);
         self.shown = s;
+        self.shown.versions.shrink_to_fit();
     }
 }
 

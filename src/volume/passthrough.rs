@@ -401,7 +401,7 @@ impl Volume {
     ) -> VolumeResult<()> {
         let i = table.inode_mut(ino)?;
         i.data = InodeContent::Overlay(s);
-        i.passthrough = Some(PassthroughState::default());
+        i.passthrough = Some(Box::<PassthroughState>::default());
         Ok(())
     }
 }

@@ -16,9 +16,9 @@ use super::reconcile::ChangeOrigin;
 use super::view::View;
 use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, WorkerRequest};
-use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::metrics::{OperationLabel, OperationTimer};
+use crate::base::{clock, sys};
 use crate::model::record::model::FileKind;
 use crate::storage::git::objects::{MemoryStore, ObjectStore};
 use crate::storage::git::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
@@ -48,6 +48,9 @@ const CONTAIN_WITHIN: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of queued admit requests handled in a single merge.
 const ADMIT_BATCH_MAX: usize = 64;
+
+/// After so much work, the worker releases the freed memory once it has been idle for a second.
+const RELEASE_MEMORY_AFTER: Duration = Duration::from_millis(200);
 
 /// Maximum number of commits per flush. Every dirty version of the same file needs a separate
 /// commit.
@@ -96,9 +99,10 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         last_checkpoint: None,
     };
     let mut next: Option<WorkerRequest> = None;
-    let mut checked_at = Instant::now();
+    let (mut checked_at, mut worked) = (Instant::now(), Duration::ZERO);
     loop {
         volume.store.observe_arrivals();
+        let waiting_since = Instant::now();
         let work = match next.take() {
             Some(work) => Ok(work),
             // A steady stream of requests never lets the timeout fire, but open files still need
@@ -106,6 +110,13 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
             None if checked_at.elapsed() >= IDLE_CHECK_EVERY => Ok(WorkerRequest::Wake),
             None => inbox.recv_timeout(w.idle_timeout().min(w.time_to_waiting_file())),
         };
+        if work.is_err()
+            && worked > RELEASE_MEMORY_AFTER
+            && waiting_since.elapsed() >= IDLE_CHECK_EVERY
+        {
+            worked = Duration::ZERO;
+            sys::release_free_memory();
+        }
         let began = Instant::now();
         if matches!(work, Err(RecvTimeoutError::Timeout)) || w.is_flush_due() {
             w.flush_held_or_warn();
@@ -164,6 +175,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
             }
             Err(RecvTimeoutError::Disconnected) => return w.prehash.cancel(),
         }
+        worked += began.elapsed();
     }
 }
 
