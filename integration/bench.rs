@@ -36,7 +36,7 @@ fn beside_rsync_and_syncthing() {
         .map(|p| tree.join(p).symlink_metadata().map_or(0, |m| m.len()))
         .sum();
     println!("{files} files, {:.1} MB", bytes as f64 / 1e6);
-    let mut all = vec![cellfs(&lab, &tree)];
+    let mut all = Vec::from_iter(programs().map(|it| cellfs(&lab, it, &tree)));
     all.extend(rsync(&lab, &tree));
     all.extend(syncthing(&lab, &tree));
     print!("{}", table(&all));
@@ -97,8 +97,24 @@ fn wait_for_text(path: &Path, text: &str) {
     }
 }
 
-fn cellfs(lab: &TestCluster, tree: &Path) -> TreeBenchResult {
-    let nodes = lab.cell(2);
+/// The name of a row, and its cellfs program.
+type NamedProgram = (&'static str, PathBuf);
+
+/// Returns the program, and the one of `CELLFS_BENCH_BESIDE`.
+fn programs() -> impl Iterator<Item = NamedProgram> {
+    let other = std::env::var_os("CELLFS_BENCH_BESIDE").map(|it| ("other-cellfs", it.into()));
+    std::iter::once(("cellfs", harness::program())).chain(other)
+}
+
+fn start_pair(lab: &TestCluster, (name, program): NamedProgram) -> [RunningNode; 2] {
+    let node = |n| lab.node(&format!("{name}{n}")).program(program.clone());
+    let first = node(1).start();
+    let second = node(2).join(&first.invite(1)).start();
+    [first, second]
+}
+
+fn cellfs(lab: &TestCluster, program: NamedProgram, tree: &Path) -> TreeBenchResult {
+    let (tool, nodes) = (program.0.to_owned(), start_pair(lab, program));
     let pair: Vec<&RunningNode> = nodes.iter().collect();
     let cpu_before: f64 = nodes.iter().map(RunningNode::cpu).sum();
     let begin = Instant::now();
@@ -118,7 +134,7 @@ fn cellfs(lab: &TestCluster, tree: &Path) -> TreeBenchResult {
         })
         .collect();
     TreeBenchResult {
-        tool: "cellfs".to_owned(),
+        tool,
         copy: copied,
         all,
         cpu,

@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh] [cell]
+#                      [gossip] [copies] [wan] [ssh] [cell] [scale]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -10,6 +10,8 @@
 #         else should use that device.
 # no-sha  Repeats `large` as on an x86-64 processor without SHA instructions, for all three tools.
 # reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
+# scale   Times edits in wide directories and beside a large copy, and HTTP writes beside etcd, and
+#         measures the memory for many files. Needs root, and takes 20 minutes.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
 # mount   Compares file system workloads on cellfs, ext4 and bindfs. Needs root.
@@ -45,7 +47,8 @@
 # CELLFS_BENCH_MEMORY      /dev/shm  mount: directory for the image
 # CELLFS_BENCH_ROUNDS      5         mount: rounds
 # CELLFS_BENCH_ONLY                  mount: comma-separated prefixes of the rows to run; wan: their names
-# CELLFS_BENCH_BESIDE                mount: another cellfs program to compare with
+# CELLFS_BENCH_BESIDE                files, large, scale, mount: another cellfs program to compare
+#                                    with; by default that of the last release is built
 # CELLFS_BENCH_SMALL       5000      mount: number of 4 KiB files
 # CELLFS_BENCH_LARGE_MIB   128       mount: size of the large file
 # CELLFS_BENCH_RANDOM      10000     mount: pages accessed at random
@@ -65,6 +68,47 @@ what=" ${*:-files large derive growth} "
 wanted() { case "$what" in *" $1 "*) ;; *) return 1 ;; esac; }
 machine() { echo "machine: $(nproc) cores, load $(cut -d' ' -f1-3 /proc/loadavg), kernel $(uname -r)"; }
 
+rivals=$target/rivals
+
+# Unpacks Debian's packages instead of installing them, so that no service starts.
+get_http_rivals() {
+    local top=$target/http-rivals
+    if [ ! -x "$top/usr/bin/wrk" ]; then
+        mkdir -p "$top"
+        (cd "$top" && apt-get download -q nginx wrk libluajit-5.1-2 >/dev/null &&
+            for package in *.deb; do dpkg -x "$package" .; done)
+    fi
+    PATH=$top/usr/sbin:$top/usr/bin:$PATH
+    LD_LIBRARY_PATH=$(echo "$top"/usr/lib/*-linux-gnu)
+    export LD_LIBRARY_PATH
+}
+
+# Debian 12 has only Syncthing 1. A rival that cannot be installed is left out.
+get_conda_rivals() {
+    if [ ! -x "$rivals/bin/etcd" ] && command -v micromamba >/dev/null; then
+        micromamba create -q -y -p "$rivals" --override-channels -c conda-forge 'syncthing=2' etcd >/dev/null || true
+    fi
+    PATH=$rivals/bin:$PATH
+}
+
+if [ -z "${CELLFS_BENCH_BESIDE-}" ] && { wanted files || wanted large || wanted scale || wanted mount; }; then
+    release=3d29ec6
+    if [ ! -x "$target/$release/target/release/cellfs" ]; then
+        mkdir -p "$target/$release"
+        git archive "$release" | tar x -C "$target/$release"
+        (cd "$target/$release" && cargo build --release --locked --quiet --target-dir target)
+    fi
+    export CELLFS_BENCH_BESIDE=$target/$release/target/release/cellfs
+fi
+
+if wanted scale; then
+    cargo build --release --locked --quiet
+    get_http_rivals
+    get_conda_rivals
+    machine
+    benches/bench-scale.py "$target/release/cellfs" --beside "$CELLFS_BENCH_BESIDE" --etcd "$(command -v etcd)"
+fi
+
 if wanted reader; then
     cargo build --release --locked --quiet
     machine
@@ -74,32 +118,15 @@ fi
 
 if wanted http; then
     cargo build --release --locked --quiet
-    # Unpack Debian's packages instead of installing them, so that no service starts.
-    rivals=$target/http-rivals
-    if [ ! -x "$rivals/usr/bin/wrk" ]; then
-        mkdir -p "$rivals"
-        (cd "$rivals" && apt-get download -q nginx wrk libluajit-5.1-2 >/dev/null &&
-            for package in *.deb; do dpkg -x "$package" .; done)
-    fi
+    get_http_rivals
     machine
-    PATH=$rivals/usr/sbin:$rivals/usr/bin:$PATH LD_LIBRARY_PATH=$(echo "$rivals"/usr/lib/*-linux-gnu) \
-        CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
+    CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
         --ignored --exact --nocapture bench::http::beside_nginx
 fi
 
 if wanted files || wanted large || wanted no-sha; then
     cargo build --release --locked --quiet
-
-    # Unpack Debian's package instead of installing it, so that no service starts.
-    if [ -z "${CELLFS_BENCH_SYNCTHING-}" ] && ! command -v syncthing >/dev/null; then
-        beside=$target/syncthing
-        if [ ! -x "$beside/usr/bin/syncthing" ] && command -v apt-get >/dev/null; then
-            mkdir -p "$beside"
-            (cd "$beside" && apt-get download -q syncthing >/dev/null 2>&1 && dpkg -x syncthing_*.deb .) ||
-                echo "Syncthing cannot be downloaded: left out"
-        fi
-        [ -x "$beside/usr/bin/syncthing" ] && export CELLFS_BENCH_SYNCTHING=$beside/usr/bin/syncthing
-    fi
+    get_conda_rivals
 
     one=()
     wanted files && one+=(bench::beside_rsync_and_syncthing)
@@ -165,16 +192,8 @@ if wanted wan; then
     cargo build --release --locked --quiet
     tools=${CELLFS_BENCH_TOOLS:-cellfs,syncthing,rsync}
 
-    is_syncthing_2() { [[ $("$1" --version 2>/dev/null) == "syncthing v2."* ]]; }
+    get_conda_rivals
     syncthing=${CELLFS_BENCH_SYNCTHING:-syncthing}
-    is_syncthing_2 "$syncthing" || syncthing=syncthing
-    # Debian 12 has only Syncthing 1. If the installation fails, bench-wan.py says that it leaves Syncthing out.
-    if [[ $tools == *syncthing* ]] && ! is_syncthing_2 "$syncthing"; then
-        syncthing=$target/syncthing-2/bin/syncthing
-        if [ ! -x "$syncthing" ] && command -v micromamba >/dev/null; then
-            micromamba create -q -y -p "$target/syncthing-2" --override-channels -c conda-forge 'syncthing=2' >/dev/null || true
-        fi
-    fi
 
     sources=$target/wan-sources/Django-5.1.4.tar.gz
     [ -f "$sources" ] || python3 -m pip download -q --no-deps --no-binary django -d "${sources%/*}" django==5.1.4

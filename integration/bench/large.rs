@@ -77,7 +77,7 @@ fn a_large_file_beside_rsync_and_syncthing() {
     let file = lab.path("large");
     make(&file, mib);
     println!("one file of {mib} MiB without repetition, and {CHANGE} bytes in the middle of it");
-    let mut all = vec![by_cellfs(&lab, &file)];
+    let mut all = Vec::from_iter(programs().map(|it| by_cellfs(&lab, it, &file)));
     all.extend(by_rsync(&lab, &file));
     all.extend(by_syncthing(&lab, &file));
     println!(
@@ -99,8 +99,8 @@ fn a_large_file_beside_rsync_and_syncthing() {
     }
 }
 
-fn by_cellfs(lab: &TestCluster, file: &Path) -> LargeFileBenchResult {
-    let nodes = lab.cell(2);
+fn by_cellfs(lab: &TestCluster, program: NamedProgram, file: &Path) -> LargeFileBenchResult {
+    let (tool, nodes) = (program.0, start_pair(lab, program));
     let (from, to) = (nodes[0].at("large"), nodes[1].at("large"));
     let len = file.metadata().expect("there").len();
     let is_idle = || {
@@ -125,7 +125,7 @@ fn by_cellfs(lab: &TestCluster, file: &Path) -> LargeFileBenchResult {
     let change = loopback() - before;
     assert_files_equal(&from, &to);
     LargeFileBenchResult {
-        tool: "cellfs",
+        tool,
         copy: copied,
         all,
         change: changed,
