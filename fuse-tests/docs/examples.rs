@@ -194,7 +194,7 @@ fn getting_started_examples_run() {
         &["hello from desktop\n", "hello from laptop\n", "forgotten"],
     );
     // The troubleshooting table refers to these columns.
-    assert_contains_all(&output, &["STATE", "LACKS", "PATH", "Up to date"]);
+    assert_contains_all(&output, &["STATE", "COMMITS", "PATH", "Up to date"]);
     wait_until(
         HANG_TIMEOUT,
         || !desktop.is_running() && !laptop.is_running(),

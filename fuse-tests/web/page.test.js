@@ -36,13 +36,13 @@ async function signIn(token, withScript = true) {
  * @param {string} name
  * @param {string} content
  */
-async function drop(name, content) {
-  const dataTransfer = await page.evaluateHandle(([name, content]) => {
+async function drop(name, content, on = page) {
+  const dataTransfer = await on.evaluateHandle(([name, content]) => {
     const transfer = new DataTransfer();
     transfer.items.add(new File([content], name));
     return transfer;
   }, [name, content]);
-  await page.dispatchEvent("main", "drop", { dataTransfer });
+  await on.dispatchEvent("main", "drop", { dataTransfer });
 }
 
 after(closeBrowser);
@@ -103,9 +103,28 @@ test("one click resolves a conflict", async () => {
   await inspect(page, "conflicts");
   const action = (await card.locator("form").first().getAttribute("action")) ?? "";
   assert.equal(await post(page, `${action}&seen=outdated`), 409);
+  // The observer sees the buttons at the moment of the update, however slow the machine is.
+  const menu = page.locator("#conflicts");
+  await menu.evaluate((it) =>
+    new MutationObserver(() => {
+      if (it.querySelector("button:disabled")) it.setAttribute("data-held", "");
+    }).observe(it, { childList: true }),
+  );
+  fs.appendFileSync(at("desktop", "docs/menu.txt"), "and bread\n");
+  await sees("and bread");
+  assert.equal(await menu.getAttribute("data-held"), "");
   await follow(card.getByRole("button", { name: "from laptop" }));
   await untilFile("server", "docs/plan.md", "# Plan\n\nMeet on Tuesday.\nBring cake.\n");
   assert.equal(await card.count(), 0);
+});
+
+test("the start of a large text is shown", async () => {
+  fs.writeFileSync(at("laptop", "long.log"), `first line\n${"ä".repeat(3 << 20)}`);
+  await go(page, "files");
+  await follow(link("long.log"));
+  await sees("Only the start is shown");
+  assert.match(await mainText(), /first line/);
+  fs.rmSync(at("laptop", "long.log"));
 });
 
 test("files are browsed, searched, uploaded, renamed and deleted", async () => {
@@ -218,6 +237,18 @@ test("a token that reads sees only its path, and ends with its revocation", asyn
   await follow(link("Revoke reader"));
   await follow(button("Revoke"));
   await sees("your session has ended", guest);
+  await guest.close();
+});
+
+test("an upload after the end of a session says so", async () => {
+  const guest = await signIn(cli("laptop", "token", "create", "late", "--rights", "write", "--path", "/docs"));
+  await go(guest, "files");
+  // Without its updates, the page learns of the end through the upload.
+  await guest.route(/\/files(\?|$)/, (route) => route.abort());
+  cli("laptop", "token", "remove", "late");
+  await drop("late.txt", "late", guest);
+  await sees("Your session has ended, so this was not uploaded", guest);
+  assert.ok(!fs.existsSync(at("laptop", "docs/late.txt")));
   await guest.close();
 });
 

@@ -39,7 +39,7 @@ use crate::storage::git::objects::{ObjectError, ObjectStore};
 #[non_exhaustive]
 pub enum RecordError {
     /// An underlying git object is missing, malformed or inaccessible.
-    #[error("records could not be read or written: {0}")]
+    #[error("{0}")]
     Objects(#[from] ObjectError),
     /// The commit is not a record commit or is inconsistent.
     #[error("commit {id} is not a valid record commit: {why}")]

@@ -103,6 +103,9 @@ impl TokenService {
                 None => self.authorize_named(&hash)?,
             },
         };
+        if self.is_of_removed_volume(&grant) {
+            return None;
+        }
         if self.members.is_read_only {
             grant.rights = AccessRights::Read;
             grant.is_node_read_only = true;
@@ -127,6 +130,10 @@ impl TokenService {
         let token = index.find(hash, now_s())?;
         self.is_trusted_creator(token.creator)
             .then(|| token.grant.clone())
+    }
+
+    fn is_of_removed_volume(&self, grant: &AccessGrant) -> bool {
+        (grant.volume.as_ref()).is_some_and(|id| self.volumes.is_removed(id))
     }
 
     /// Whether the tokens that a node created count. A forgotten node may have been stolen.

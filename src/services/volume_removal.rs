@@ -110,9 +110,10 @@ impl VolumeRemover {
             .find(|it| it.volume == id.as_str())
         {
             let what = format!("volume {name} is mounted on {}", mount.dir.display());
-            return Err(
-                CommandError::failed(what).hint("unmount the folder first: cellfs umount DIR")
-            );
+            return Err(CommandError::failed(what).hint(format!(
+                "unmount the folder first: cellfs umount {}",
+                mount.dir.display()
+            )));
         }
         if self.volumes.default_id() == *id {
             let what = format!("this node was started with volume {name}");

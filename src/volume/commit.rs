@@ -392,6 +392,13 @@ fn commit_message(batch: &CommitBatch, is_first: bool) -> String {
     names.dedup();
     match names.as_slice() {
         [] if is_first => "create the folder\n".to_owned(),
+        [] if batch
+            .changes
+            .iter()
+            .any(|it| matches!(it, RecordChange::Drop { .. })) =>
+        {
+            "delete\n".to_owned()
+        }
         [] => "change metadata\n".to_owned(),
         [one] => format!("{one}\n"),
         [first, rest @ ..] => format!("{first} and {} more\n", rest.len()),

@@ -108,17 +108,13 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("choice").args(["take", "edit"]).required(true))]
 pub(super) struct ResolveArgs {
     /// The file: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
     /// Version to keep: the name of the node that wrote it, a conflict copy's name or path, or main for
     /// the version at the path
-    #[arg(
-        long,
-        value_name = "NODE|COPY|main",
-        required_unless_present = "edit",
-        conflicts_with = "edit"
-    )]
+    #[arg(long, value_name = "NODE|COPY|main")]
     take: Option<PathBuf>,
     /// Merge the versions in $EDITOR
     #[arg(long)]
@@ -137,7 +133,11 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
             let members = client.call(&MembersCommand)?;
             let names: Vec<_> = members.iter().map(|it| it.name.as_str()).collect();
             let take = parse_take(take, &names)?;
-            client.call(&ResolveCommand { take, of })?
+            client.call(&ResolveCommand {
+                take,
+                of,
+                seen: Vec::new(),
+            })?
         }
         None => edit(client, &args.show.state, of)?,
     };
@@ -193,11 +193,15 @@ fn edit(
     }
     let done = if text_file::decode(&after).lines().any(marked) {
         let failure = CommandError::failed("the text still contains conflict markers");
-        Err(failure.hint("remove the markers: cellfs resolve --edit"))
+        Err(failure.hint("remove the markers: cellfs resolve PATH --edit"))
     } else {
         let (file, seen) = (c.result, c.seen);
         let take = RequestedResolution::Edited { file, seen };
-        state.call(&ResolveCommand { of, take })
+        state.call(&ResolveCommand {
+            of,
+            take,
+            seen: Vec::new(),
+        })
     };
     done.map_err(|mut failure| {
         // The user's edits must outlive a failure.

@@ -170,7 +170,7 @@ fn find_last_change(
         path: Some(of.path.clone()),
         limit: LogCommand::default_limit(),
     })?;
-    let is_metadata = |what: &String| matches!(what.as_str(), "mode" | "owner" | "time");
+    let is_metadata = |what: &String| matches!(what.as_str(), "moved" | "mode" | "owner" | "time");
     log.retain(|it| !it.id.is_empty() && (it.what.is_empty() || !it.what.iter().all(is_metadata)));
     match log.as_slice() {
         [after, before, ..] => Ok((before.id.clone(), after.id.clone())),

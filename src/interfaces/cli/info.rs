@@ -201,7 +201,7 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
 }
 
 fn describe_keeping(file: &FilePlacement) -> String {
-    let kept = if file.kept { "kept" } else { "not kept" };
+    let kept = if file.kept { "kept" } else { "not required" };
     let coming = or_text(file.coming.as_ref().map(|it| format!("; {it}")), "");
     format!("{kept}, because {}{coming}", file.because)
 }

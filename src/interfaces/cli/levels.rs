@@ -7,12 +7,13 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
+use super::paths::quoted;
 use super::volume_paths::{PathArgs, resolve_path};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::services::levels::commands::{LocateCommand, SyncCommand};
+use crate::services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
 use crate::services::levels::reports::ReplicaReport;
 
 #[derive(Debug, Args)]
@@ -53,6 +54,8 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
         level: args.level,
         timeout: args.timeout,
     };
+    // A node of an older release does not know this command.
+    let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
     let mut shown = String::new();
     let report = client.call_with_progress(&SyncCommand { of, demand }, |progress| {
         let line = describe_progress(progress);
@@ -67,7 +70,17 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
         let nodes = format_count(report.nodes as u64, "node", "nodes");
         print_line(format!("durable on {} of {nodes}", report.durable))?;
     }
-    let hint = "run the command again, or with a longer --timeout; cellfs status shows the nodes";
+    if report.nodes < hosts && !args.show.json {
+        print_note(format!(
+            "Small files go to all {hosts} nodes. This counts only the nodes that are to keep a large file, \
+             and its other copies stay until those have it. See: cellfs info {}",
+            quoted(path)
+        ));
+    }
+    let hint = match report.lacking.is_empty() {
+        true => "waiting does not help: ask for a lower --level, or for more copies",
+        false => "run the command again, or with a longer --timeout; cellfs status shows the nodes",
+    };
     require_level(&report, hint)
 }
 

@@ -2,6 +2,7 @@
 
 use super::args::OutputArgs;
 use super::output::{TextTable, print_json_list, print_line};
+use super::volumes::VolumeNames;
 use crate::base::readable::format_bytes;
 use crate::control::failure::CommandResult;
 use crate::services::copies::commands::ScrubCommand;
@@ -14,8 +15,9 @@ pub(super) fn gc(args: &OutputArgs) -> CommandResult<()> {
         return print_json_list("gc", &done);
     }
     let change = |before: u64, after: u64| format!("{before} -> {after}");
+    let names = VolumeNames::ask(&mut args.connect()?);
     TextTable::new(&done)
-        .column("VOLUME", |it| &it.volume)
+        .column("VOLUME", |it| names.of(&it.volume))
         .column("PACKS", |it| change(it.before.packs, it.after.packs))
         .column("OBJECTS", |it| change(it.before.objects, it.after.objects))
         .column("SIZE", |it| {
@@ -43,8 +45,9 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     if args.json {
         return print_json_list("scrub", &done);
     }
+    let names = VolumeNames::ask(&mut args.connect()?);
     TextTable::new(&done)
-        .column("VOLUME", |it| &it.volume)
+        .column("VOLUME", |it| names.of(&it.volume))
         .column("SIZE", |it| format_bytes(it.bytes))
         .column("SECONDS", |it| format!("{:.1}", it.seconds))
         .column("DAMAGED", |it| match it.damaged {

@@ -10,6 +10,7 @@ use super::output::{
     TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
+use super::volumes::VolumeNames;
 use crate::base::duration;
 use crate::base::secret_text::SecretText;
 use crate::control::failure::{CommandError, CommandResult};
@@ -89,7 +90,7 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
             let mirrors = show.call(&StatusCommand)?.mirrors;
             match show.json {
                 true => print_json_list("mirrors", &mirrors),
-                false => print_mirrors(&mirrors),
+                false => print_mirrors(&mirrors, &VolumeNames::ask(&mut show.connect()?)),
             }
         }
     }
@@ -149,10 +150,10 @@ fn print_change(change: &MirrorChange, verb: &str) -> CommandResult<()> {
 }
 
 /// Prints a table of mirrors, followed by their messages.
-pub(super) fn print_mirrors(mirrors: &[MirrorStatus]) -> CommandResult<()> {
+pub(super) fn print_mirrors(mirrors: &[MirrorStatus], names: &VolumeNames) -> CommandResult<()> {
     TextTable::new(mirrors)
         .column("MIRROR", |it| &it.id)
-        .column("VOLUME", |it| &it.volume)
+        .column("VOLUME", |it| names.of(&it.volume))
         .column("DIRECTION", |it| match (it.pull, it.push) {
             (true, true) => "pull,push",
             (true, false) => "pull",

@@ -15,6 +15,7 @@ use super::output::{
 use super::paths::quoted;
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
+use super::volumes::VolumeNames;
 use crate::base::clock;
 use crate::base::jobs::JobReport;
 use crate::base::readable::{format_bytes, format_count};
@@ -82,7 +83,7 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
     if args.verbose {
         print_internals(&status)?;
     }
-    print_tables(&status, args.verbose)
+    print_tables(&status, &VolumeNames::ask(&mut client), args.verbose)
 }
 
 fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
@@ -187,7 +188,7 @@ fn print_internals(status: &NodeStatus) -> CommandResult<()> {
         .print_as_section()
 }
 
-fn print_tables(status: &NodeStatus, is_verbose: bool) -> CommandResult<()> {
+fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> CommandResult<()> {
     let mut peers = status.peers.clone();
     peers.retain(|it| is_verbose || !matches!(it.state.as_str(), "left" | "forgotten"));
     let mut table = TextTable::new(&peers)
@@ -198,10 +199,10 @@ fn print_tables(status: &NodeStatus, is_verbose: bool) -> CommandResult<()> {
             "alive" => "reachable",
             other => other,
         })
-        .column("LACKS", |it| match it.lag {
+        .column("COMMITS", |it| match it.lag {
             None => "?".to_owned(),
-            Some(0) => "no change".to_owned(),
-            Some(lag) => format_count(lag, "change", "changes"),
+            Some(0) => "has all".to_owned(),
+            Some(lag) => format!("lacks {lag}"),
         })
         .optional("PATH", |it| describe_path(it, &status.peers))
         .optional("ROUND TRIP", |it| it.rtt_ms.map(|ms| format!("{ms} ms")));
@@ -215,14 +216,14 @@ fn print_tables(status: &NodeStatus, is_verbose: bool) -> CommandResult<()> {
     let describe_mode = |read_only| if read_only { "read-only" } else { "read-write" };
     TextTable::new(&status.mounts)
         .column("FOLDER", |it| it.dir.display())
-        .column("VOLUME", |it| &it.volume)
+        .column("VOLUME", |it| names.of(&it.volume))
         .column("", |it| describe_mode(it.read_only))
         .print_as_section()?;
     if status.mirrors.is_empty() {
         return Ok(());
     }
     print_line("")?;
-    print_mirrors(&status.mirrors)
+    print_mirrors(&status.mirrors, names)
 }
 
 /// Returns the way to a peer, or when it was last connected.

@@ -154,7 +154,9 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
     TextTable::new(&tokens)
         .column("NAME", |it| &it.name)
         .column("RIGHTS", |it| format!("{:?}", it.rights).to_lowercase())
-        .column("VOLUME", |it| or_text(it.volume.as_ref(), "*"))
+        .column("VOLUME", |it| {
+            or_text(it.volume_name.as_ref().or(it.volume.as_ref()), "*")
+        })
         .column("PATH", |it| format!("/{}", it.path))
         .column("EXPIRES", |it| {
             or_text(it.expires.map(format_time), "never")

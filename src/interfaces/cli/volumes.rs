@@ -1,11 +1,14 @@
 //! The commands of `cellfs volume`, and `cellfs volume url`.
 
+use std::collections::HashMap;
+
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{TextTable, confirm, print_json, print_json_list, print_line, print_note};
 use crate::base::id::VolumeName;
 use crate::base::readable::format_bytes;
+use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::services::tokens::commands::UrlCommand;
 use crate::services::volume_removal::RemoveVolumeCommand;
@@ -36,6 +39,25 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
         VolumeSubcommand::Rename(args) => rename(args),
         VolumeSubcommand::Remove(args) => remove(&args),
         VolumeSubcommand::Default(args) => default_branch(args),
+    }
+}
+
+/// The current names of the renamed volumes, by id.
+pub(super) struct VolumeNames(HashMap<String, String>);
+
+impl VolumeNames {
+    /// If the node does not answer, each volume is shown by its id.
+    pub(super) fn ask(client: &mut ControlClient) -> Self {
+        let volumes = client.call(&ListVolumesCommand).unwrap_or_default();
+        let names = volumes
+            .iter()
+            .map(|it| (it.name.to_string(), it.shown_name().to_string()));
+        Self(names.collect())
+    }
+
+    pub(super) fn of(&self, id: &impl ToString) -> String {
+        let id = id.to_string();
+        self.0.get(&id).cloned().unwrap_or(id)
     }
 }
 
@@ -81,12 +103,18 @@ pub(super) struct NewVolumeArgs {
 
 fn create(args: NewVolumeArgs) -> CommandResult<()> {
     let report = args.show.call(&CreateVolumeCommand {
-        name: args.name,
+        name: args.name.clone(),
         nodes: args.nodes,
         private: args.private,
     })?;
     if args.show.json {
         return print_json(&report);
+    }
+    if report.name.to_string() != args.name.as_str() {
+        print_note(format!(
+            "No volume was created: {} is the first name of volume {}.",
+            args.name, report.name
+        ));
     }
     let hosts = match report.nodes.is_empty() {
         true => "no node yet; give one the tag with: cellfs node tags --set TAG".to_owned(),

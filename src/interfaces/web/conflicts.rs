@@ -230,6 +230,11 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
             .run(ResolveCommand {
                 of: place.to_command(),
                 take,
+                seen: versions
+                    .iter()
+                    .map(|it| it.path.clone())
+                    .zip(tags)
+                    .collect(),
             })
             .await?;
     } else {

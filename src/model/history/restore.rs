@@ -17,7 +17,6 @@ use crate::model::merge::intent;
 use crate::model::merge::intent::{EntryTarget, IntentContext};
 use crate::model::merge::visible;
 use crate::model::merge::visible::{EntryRole, VisibleEntry};
-use crate::model::record::RecordStore;
 use crate::model::record::change::{MetadataUpdate, RecordChange};
 use crate::model::record::model::{FileKind, NO_BLOB, Record, XattrName};
 
@@ -166,18 +165,7 @@ impl RestorePlanner<'_, '_> {
             return Ok(Some(e));
         }
         let found = self.sight.lookup_path(&path.names())?;
-        let (Some(now), Some(old)) = (found, self.snapshot.state()) else {
-            return Ok(None);
-        };
-        // The file had a different name in the snapshot.
-        let src = RecordStore::new(&**self.snapshot.stage(), self.sight.src.cache);
-        let Some(place) = old.name_entry(src, now.id())? else {
-            return Ok(None);
-        };
-        let dirs = visible::unified_dir_ids(src, &old, place.parent)?;
-        let all = visible::entries_for_name(src, &old, &dirs, &place.name)?;
-        let same = |s: &VisibleEntry| s.id() == now.id();
-        Ok(all.into_iter().find(same).map(SnapshotEntry::from))
+        found.map_or(Ok(None), |now| self.snapshot.find_file(now.id()))
     }
 
     /// Returns the ids of a path's parent directory, recreating missing ancestors.

@@ -404,6 +404,22 @@ impl VolumeSnapshot {
         }
         Ok(Some(at))
     }
+
+    /// Looks up a file by its id, whatever its name was then.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn find_file(&self, id: FileId) -> HistoryResult<Option<SnapshotEntry>> {
+        let (src, Some(state)) = (self.history.source(&*self.stage), self.state()) else {
+            return Ok(None);
+        };
+        let Some(place) = state.name_entry(src, id)? else {
+            return Ok(None);
+        };
+        let dirs = visible::unified_dir_ids(src, &state, place.parent)?;
+        let mut all = visible::entries_for_name(src, &state, &dirs, &place.name)?.into_iter();
+        Ok(all.find(|it| it.id() == id).map(SnapshotEntry::from))
+    }
 }
 
 #[cfg(test)]

@@ -533,7 +533,7 @@ async fn unavailable_content_is_reported_and_fetched_later() {
     let why = b.fetch(head, 0..1, short).await.unwrap_err();
     assert!(
         why.to_string()
-            .contains("no node that is connected has them"),
+            .contains("no node that is connected has the content"),
         "{why}"
     );
     let comes = async {

@@ -63,7 +63,11 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
         let (amount, end) = describe_backlogs(&[backlog]);
         let stuck = status.transfer.as_ref().and_then(|it| it.stuck.first());
         return Some(match stuck.filter(|_| backlog.rate == 0) {
-            Some(why) => format!("Waiting for {amount}: {why}"),
+            // The text begins with the ids of the volume and the file.
+            Some(why) => format!(
+                "Waiting for {amount}: {}",
+                why.split_once(": ").map_or(&**why, |it| it.1)
+            ),
             None => format!("Receiving {amount}{end}"),
         });
     }

@@ -63,6 +63,9 @@ pub struct ResolveCommand {
     pub of: PathRequest,
     /// The version to keep.
     pub take: RequestedResolution,
+    /// The paths and tags of the versions that the user has seen. Nothing is done if one has changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub seen: Vec<(VolumePath, String)>,
 }
 command!(ResolveCommand, "resolve" => ChangeReport);
 

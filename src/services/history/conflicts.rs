@@ -115,6 +115,15 @@ impl HistoryService {
         v.flush_path(&path)?;
         let made = v.apply_changes(move |view, stage, _| {
             let now = history_tip(view);
+            let current = history.current_snapshot(&now);
+            for (version, tag) in &what.seen {
+                if current.find(version)?.is_none_or(|it| it.tag() != *tag) {
+                    return Err(
+                        CommandError::failed(format!("{version} has just been changed"))
+                            .hint("nothing was done. Look at the conflict again"),
+                    );
+                }
+            }
             let take = match (take, edited) {
                 (Some(take), _) => take,
                 (None, Some((bytes, seen))) => {
@@ -123,7 +132,7 @@ impl HistoryService {
                         return Err(CommandError::failed(format!(
                             "{at} was changed while you edited it"
                         ))
-                        .hint("your text is kept; edit again: cellfs resolve --edit"));
+                        .hint("your text is kept; edit again: cellfs resolve PATH --edit"));
                     }
                     resolve::ConflictChoice::Bytes(
                         stage

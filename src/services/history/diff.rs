@@ -92,7 +92,13 @@ impl HistoryService {
             history.snapshot_at(&now, &what.b)?,
         );
         let path = &what.of.path;
-        let (x, y) = (a.find(path)?, b.find(path)?);
+        let current = history.current_snapshot(&now).find(path)?;
+        let renamed = current.filter(|it| it.dir.is_none()).and_then(|it| it.id);
+        let find = |past: &VolumeSnapshot| match (past.find(path)?, renamed) {
+            (None, Some(id)) => past.find_file(id),
+            (found, _) => Ok(found),
+        };
+        let (x, y) = (find(&a)?, find(&b)?);
         if x.is_none() && y.is_none() {
             return Err(HistoryError::NotThen {
                 path: path.clone(),

@@ -39,6 +39,11 @@ impl Command for SyncCommand {
     type Stream = WithProgress<ReplicaReport>;
 }
 
+/// Returns the number of nodes that store the volume of a path.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CountHostsCommand(pub PathRequest);
+command!(CountHostsCommand, "count-hosts" => usize);
+
 /// Spreads or deletes an object, and waits for other nodes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeObjectCommand {
@@ -69,6 +74,10 @@ impl LevelService {
         table.add(self, |this, LocateCommand(of)| async move {
             let volume = this.volumes.require(of.volume)?;
             this.locate(volume.name(), &of.path).await
+        });
+        table.add(self, |this, CountHostsCommand(of)| async move {
+            let volume = this.volumes.require(of.volume)?;
+            Ok(this.roles.hosts_of(volume.name()).len())
         });
         table.add_blocking(self, |this, StatPathCommand(of)| this.stat_path(of));
         table.add(self, Self::change_object);

@@ -59,6 +59,9 @@ pub struct TokenSummary {
     pub rights: AccessRights,
     /// The volume. Null for all volumes.
     pub volume: Option<VolumeName>,
+    /// The current name of the volume.
+    #[serde(default)]
+    pub volume_name: Option<VolumeName>,
     /// The file or directory that confines the token. Empty for the whole volume.
     pub path: VolumePath,
     /// The Unix time of the creation.
@@ -67,7 +70,7 @@ pub struct TokenSummary {
     pub expires: Option<i64>,
     /// The id of the node that created the token.
     pub node: String,
-    /// `valid`, `expired`, `revoked`, or `void` if that node was forgotten.
+    /// `valid`, `expired`, `revoked`, or `void` if that node was forgotten or the volume removed.
     pub state: String,
 }
 
@@ -198,13 +201,22 @@ impl TokenService {
         let selected = list_tokens(&settings).filter(|t| name.is_none_or(|n| n == t.grant.name));
         let summaries = selected.map(|token| TokenSummary {
             state: match () {
-                () if !self.is_trusted_creator(token.creator) => "void",
+                () if !self.is_trusted_creator(token.creator)
+                    || self.is_of_removed_volume(&token.grant) =>
+                {
+                    "void"
+                }
                 () if token.record.is_expired(now_s()) => "expired",
                 () => "valid",
             }
             .to_owned(),
             name: token.grant.name,
             rights: token.grant.rights,
+            volume_name: token
+                .grant
+                .volume
+                .as_ref()
+                .map(|id| self.volumes.name_of(id)),
             volume: token.grant.volume,
             path: token.grant.path,
             created: token.record.created,

@@ -46,6 +46,10 @@ impl VolumeService {
             || self.open_failures().contains_key(id)
     }
 
+    pub(crate) fn is_removed(&self, id: &VolumeName) -> bool {
+        self.roles.is_removed(id)
+    }
+
     /// Returns the id of the volume that users mean by a name. An unknown name is its own id.
     pub(crate) fn id_of(&self, name: VolumeName) -> VolumeName {
         let settings = self.settings.current();

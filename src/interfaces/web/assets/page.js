@@ -90,6 +90,25 @@ let isPressed = false;
 /** @type {EventSource | undefined} */
 let events;
 
+/** How long a button stays disabled after an update has changed what it would do. */
+const HOLD_MS = 2000;
+
+/**
+ * Keeps a click that was meant for the old content from acting on content that the user has not seen.
+ * @param {HTMLElement} old
+ * @param {HTMLElement} fresh
+ */
+function holdChangedButtons(old, fresh) {
+  const before = all("form[method=post]", old).map((it) => it.getAttribute("action"));
+  for (const [index, form] of all("form[method=post]", fresh).slice(0, before.length).entries()) {
+    if (form.getAttribute("action") === before[index]) continue;
+    for (const button of all("button:enabled", form)) {
+      button.toggleAttribute("disabled", true);
+      setTimeout(() => button.toggleAttribute("disabled", false), HOLD_MS);
+    }
+  }
+}
+
 /**
  * Replaces an element's content, and keeps the keyboard on the same link or button.
  * @param {HTMLElement} old
@@ -101,6 +120,7 @@ function replaceContent(old, fresh) {
   const focused = document.activeElement;
   const wanted = focused && old.contains(focused) ? target(focused) : undefined;
   localizeTimes(fresh);
+  holdChangedButtons(old, fresh);
   old.replaceChildren(...fresh.childNodes);
   if (wanted) all("a, button", old).find((it) => target(it) === wanted)?.focus({ preventScroll: true });
 }
@@ -130,6 +150,11 @@ function showOffline(isOffline) {
   document.getElementById("offline")?.toggleAttribute("hidden", !isOffline);
 }
 
+/** Goes to the sign-in, unless that would hide which uploads have failed. */
+function leaveEndedSession() {
+  if (uploadsLeft === 0 && !document.querySelector("#uploads > .red")) location.reload();
+}
+
 /** Fetches the page again. Calls during an update cause one further update. */
 async function update() {
   isStale = true;
@@ -142,7 +167,7 @@ async function update() {
     try {
       const signal = AbortSignal.timeout(60_000);
       const response = await fetch(location.href, { headers: FROM_SCRIPT, signal });
-      if (response.headers.has("Cellfs-Signed-Out")) return location.reload();
+      if (response.headers.has("Cellfs-Signed-Out")) return leaveEndedSession();
       const page = parse(await response.text());
       if (!page.getElementById("view")) throw new Error("a proxy has answered");
       // A button must not change between the press and the release.
@@ -231,6 +256,10 @@ function askToReplace(row) {
   });
 }
 
+function describeEndedSession() {
+  return create("p", "notice red problem", "Your session has ended, so this was not uploaded. Reload the page to sign in.");
+}
+
 /**
  * Sends a file, and returns the node's refusal, if any. `fetch` reports no progress.
  * @param {string} url
@@ -245,9 +274,10 @@ function send(url, file, bar) {
   request.setRequestHeader("Cellfs-Script", "1");
   request.upload.addEventListener("progress", (it) => bar.setAttribute("value", String(it.loaded / it.total)));
   return new Promise((resolve) => {
-    request.addEventListener("loadend", () =>
-      resolve(request.getResponseHeader("Cellfs-Next") ? undefined : problemOf(request.responseText)),
-    );
+    request.addEventListener("loadend", () => {
+      if (request.getResponseHeader("Cellfs-Signed-Out") !== null) return resolve(describeEndedSession());
+      resolve(request.getResponseHeader("Cellfs-Next") ? undefined : problemOf(request.responseText));
+    });
     request.send(body);
   });
 }
@@ -271,6 +301,7 @@ function upload(name, open) {
     document.getElementById("uploads")?.prepend(row);
     const answer = await fetch(`tag${query}`, { headers: FROM_SCRIPT });
     const tag = await answer.text();
+    if (answer.headers.has("Cellfs-Signed-Out")) return finish("red", label, describeEndedSession());
     if (!answer.ok) return finish("red", label, problemOf(tag));
     if (tag && !(await askToReplace(row))) return finish("gray", "Skipped ", label);
     const problem = await send(`upload${query}&replaces=${encodeURIComponent(tag)}`, await open(), bar);

@@ -19,7 +19,7 @@ pub(super) async fn show(
     file: &EntryDescription,
     content: StoredContent,
 ) -> PageResult<PageView> {
-    let preview = ShownContent::new((place, at), file, content);
+    let preview = ShownContent::new((place, at), file, content).await;
     let files = &place.request.gateway.files;
     let located = match at {
         None => Some(files.locate(&mut place.call(), place.path.clone()).await?),

@@ -3,6 +3,8 @@
 //! Invariant: content becomes escaped text or the source of an `img` element, in which a browser
 //! runs no script, even of an SVG.
 
+use std::time::Duration;
+
 use maud::{Markup, html};
 
 use crate::base::listing::{EntryDescription, ListingQuery};
@@ -19,6 +21,9 @@ use crate::services::files::{PathContents, StoredContent};
 const SHOWN_BYTES_MAX: usize = 256 << 10;
 /// A larger picture is not shown, because the node may have to fetch it first.
 const PICTURE_BYTES_MAX: u64 = 64 << 20;
+
+/// How long a page waits for the start of a large file that is on another node.
+const FETCH_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The types that browsers show as pictures.
 const PICTURE_TYPES: [&str; 8] = [
@@ -43,7 +48,7 @@ pub(crate) enum ShownContent {
 }
 
 impl ShownContent {
-    pub(super) fn new(
+    pub(super) async fn new(
         (place, at): (&VolumePlace<'_>, Option<&str>),
         description: &EntryDescription,
         content: StoredContent,
@@ -66,9 +71,19 @@ impl ShownContent {
             {
                 return Self::Text(text_file::decode(&bytes));
             }
-            _ => {
-                html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } }
+            StoredContent::Streamed(mut reader) => {
+                let len =
+                    usize::try_from(size).map_or(SHOWN_BYTES_MAX, |it| it.min(SHOWN_BYTES_MAX));
+                let read = tokio::task::spawn_blocking(move || reader.read(0, len));
+                match tokio::time::timeout(FETCH_PATIENCE, read).await {
+                    Ok(Ok(Ok(start))) if is_utf8_text(&start, size) => text_markup(
+                        &String::from_utf8_lossy(&start),
+                        (start.len() as u64) < size,
+                    ),
+                    _ => no_preview(size),
+                }
             }
+            StoredContent::Buffered(_) => no_preview(size),
         })
     }
 
@@ -79,7 +94,7 @@ impl ShownContent {
                 description,
                 content,
                 ..
-            }) => Self::new((place, at), &description, content),
+            }) => Self::new((place, at), &description, content).await,
             Ok(PathContents::Directory(_)) => Self::Other(html! { p.remark { "A folder" } }),
             Err(error) => {
                 Self::Other(html! { p.remark { "Not shown: " (name(error.to_string())) } })
@@ -102,11 +117,19 @@ impl ShownContent {
         match self {
             Self::Other(markup) => markup.clone(),
             Self::Text(text) if text.is_empty() => html! { p.remark { "The file is empty." } },
-            Self::Text(text) => html! {
-                // A parser drops the line break that directly follows `pre`.
-                pre.preview { "\n" (text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]) }
-                @if text.len() > SHOWN_BYTES_MAX { p.remark { "Only the start is shown. Download the file to see it all." } }
-            },
+            Self::Text(text) => text_markup(text, text.len() > SHOWN_BYTES_MAX),
         }
+    }
+}
+
+fn no_preview(size: u64) -> Markup {
+    html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } }
+}
+
+fn text_markup(text: &str, has_more: bool) -> Markup {
+    html! {
+        // A parser drops the line break that directly follows `pre`.
+        pre.preview { "\n" (text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]) }
+        @if has_more { p.remark { "Only the start is shown. Download the file to see it all." } }
     }
 }

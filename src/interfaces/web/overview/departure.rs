@@ -1,7 +1,7 @@
 //! Tells whether this machine may be switched off, by the check that guards `cellfs node forget`.
 //!
 //! Invariants: the check visits every large file, so one runs at a time, and its result is reused.
-//! A result is never shown after the heads or the connected peers have changed.
+//! A result is never shown after the heads, the connected peers or their need for content have changed.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,10 +22,12 @@ use crate::services::health::reports::{NodeStatus, TrafficReport};
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The next check waits this many times the duration of the last one.
 const REST_FACTOR: u32 = 20;
+/// Limits the rest after a check that was slow because it waited for the network.
+const REST_MAX: Duration = Duration::from_secs(5);
 const LINES_MAX: usize = 4;
 
 struct DepartureResult {
-    /// The heads and the connected peers at the start of the check.
+    /// The heads, the connected peers and the number that lack something, at the start of the check.
     situation: Vec<String>,
     report: CommandResult<LossReport>,
     next_check: Instant,
@@ -35,6 +37,10 @@ struct DepartureResult {
 pub(crate) struct DepartureCheck {
     running: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<DepartureResult>>,
+}
+
+fn rest_after(check: Duration) -> Duration {
+    (check * REST_FACTOR).min(REST_MAX).max(check)
 }
 
 impl DepartureCheck {
@@ -51,7 +57,7 @@ impl DepartureCheck {
             tokio::spawn(async move {
                 let started = Instant::now();
                 let report = commands.call(LossesCommand { node: None }).await;
-                let next_check = Instant::now() + started.elapsed() * REST_FACTOR;
+                let next_check = Instant::now() + rest_after(started.elapsed());
                 *lock(&this.last) = Some(DepartureResult {
                     situation,
                     report,
@@ -105,6 +111,7 @@ pub(super) async fn describe(
     let situation = heads
         .chain(online.iter().map(|it| &it.node))
         .cloned()
+        .chain([traffic.sending.len().to_string()])
         .collect();
     let gateway = &request.gateway;
     let report = match gateway
@@ -146,4 +153,15 @@ pub(super) async fn describe(
         @for doubt in &report.doubts { p { (sentence(doubt)) } }
     };
     verdict("green", "Safe to switch off", &details)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_check_is_not_shown_for_minutes() {
+        let rests = [10, 1_000, 30_000].map(|ms| rest_after(Duration::from_millis(ms)).as_millis());
+        assert_eq!(rests, [200, 5_000, 30_000]);
+    }
 }

@@ -171,7 +171,10 @@ impl TransferCoordinator<'_> {
             });
             if let Some(why) = p.stuck.filter(|_| o.was_stuck).map(describe_stall) {
                 let (volume, head) = &o.entry.name;
-                s.stuck.push(format!("volume {volume}, {head}: {why}"));
+                s.stuck.push(format!(
+                    "volume {volume}, incomplete large file {}: {why}",
+                    head.to_hex_with_len(10)
+                ));
             }
         }
         let stall = self.stall.observe(causes.into_iter(), now);
