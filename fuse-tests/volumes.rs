@@ -18,9 +18,9 @@ fn refusal(node: &RunningNode, words: &[&str]) -> String {
 /// Writes a file into a volume through a folder that is unmounted afterwards.
 fn write_into(lab: &TestCluster, node: &RunningNode, volume: &str, (name, content): (&str, &[u8])) {
     let dir = lab.mount_point(&format!("{}-{name}", node.name()));
-    let folder = dir.to_str().unwrap();
+    let folder = dir.to_str().expect("UTF-8");
     node.cli(&["mount", folder, "--volume", volume]);
-    fs::write(dir.join(name), content).unwrap();
+    fs::write(dir.join(name), content).expect("written");
     node.cli(&["sync", folder, "--level", "1"]);
     node.cli(&["umount", folder]);
 }
@@ -178,5 +178,34 @@ fn a_deleted_tree_comes_back_without_a_revision_and_the_log_tells_the_story() {
         SOON,
         || lines.iter().all(|it| a.log().contains(it)),
         || a.log(),
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn content_that_an_earlier_policy_deleted_is_not_offered() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.write("film", testkit::fresh_noise(6 << 20));
+    node.cli(&["sync"]);
+    fs::remove_file(node.at("film")).unwrap();
+    node.cli(&["sync"]);
+    assert!(node.cli(&["deleted"]).contains("To bring back"));
+    node.cli(&["volume", "retention", "--keep-within", "1s"]);
+    let is_freed = || {
+        node.cli(&["node", "gc"]);
+        crate::large::chunk_store_bytes(&node) < 1 << 20
+    };
+    wait_until(SOON, is_freed, || node.cli(&["volume", "retention"]));
+    node.cli(&["volume", "retention", "--keep-within", "30d"]);
+    let list = node.cli(&["deleted"]);
+    assert!(
+        list.contains("film (on no connected node)") && !list.contains("To bring back"),
+        "{list}"
+    );
+    let path = node.at("film");
+    assert!(
+        refusal(&node, &["info", path.to_str().unwrap()])
+            .contains("its content is on no connected node")
     );
 }

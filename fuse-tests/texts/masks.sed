@@ -12,3 +12,5 @@ s/ {2,}/  /g
 s/process [0-9]+/process N/
 s/(takes|took) [0-9.]+ [KM]?i?B here/\1 SIZE here/
 s/; if the container has just started.*//
+# Progress appears only on a slow machine.
+/^(committing the writes|exporting: |durable on .*, waiting for)/d

@@ -5,7 +5,7 @@
 //! same process (`-f`) or in a background child. Results go to standard output, and everything else
 //! to standard error.
 //!
-//! This file and [`nouns`] list the commands. The arguments, the call and the output of a command share a file,
+//! This file and `nouns.rs` list the commands. The arguments, the call and the output of a command share a file,
 //! which is named after the manual's page or the command.
 
 mod args;

@@ -66,10 +66,9 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
 }
 
 fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
-    let describe = |it: &RestorableFile| match (it.expired, it.purged) {
-        (true, _) => format!("{} (expired)", it.path),
-        (_, true) => format!("{} (purged)", it.path),
-        _ => it.path.to_string(),
+    let describe = |it: &RestorableFile| match it.obstacle() {
+        Some(why) => format!("{} ({why})", it.path),
+        None => it.path.to_string(),
     };
     TextTable::new(&deleted.files)
         .column("DELETED", |it| format_time(it.time))
@@ -98,8 +97,10 @@ fn print_restore_commands(
     deleted: &DeletedFiles,
     mounts: &[MountStatus],
 ) -> CommandResult<()> {
-    let Some(file) = deleted.files.iter().find(|it| !it.expired && !it.purged) else {
-        return print_line("Nothing in this list can be restored: the content is gone.");
+    let Some(file) = deleted.files.iter().find(|it| it.obstacle().is_none()) else {
+        return print_line(
+            "Nothing in this list can be restored: no connected node has the content.",
+        );
     };
     let folder = mounts.iter().find(|it| it.volume == deleted.volume);
     let print_command = |path: &VolumePath| {

@@ -17,7 +17,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::services::copies::commands::WhereCommand;
 use crate::services::copies::reports::{FilePlacement, PlacementReport};
 use crate::services::health::commands::StatusCommand;
-use crate::services::history::commands::{ConflictsCommand, LogCommand};
+use crate::services::history::commands::{ConflictsCommand, DeletedFilesCommand, LogCommand};
 use crate::services::history::reports::{ConflictPage, LogEntry};
 use crate::services::levels::commands::{LocateCommand, StatPathCommand};
 use crate::services::levels::reports::{LocateReport, LocatedVersion, PathFacts};
@@ -66,6 +66,18 @@ impl From<ConflictPage> for PathConflicts {
     }
 }
 
+/// Returns why a deleted file cannot be restored, if the node knows of a reason.
+fn find_obstacle(client: &mut ControlClient, of: PathRequest) -> Option<&'static str> {
+    let list = DeletedFilesCommand {
+        volume: of.volume,
+        below: of.path,
+        since: None,
+        limit: 1,
+    };
+    let files = client.call(&list).ok()?.files;
+    files.iter().find(|it| it.path == list.below)?.obstacle()
+}
+
 pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
     let id = args.path.to_str().and_then(|text| text.parse().ok());
     if let Some(id) = id.filter(|_| args.path.symlink_metadata().is_err()) {
@@ -73,15 +85,18 @@ pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
     }
     let mut client = args.show.connect()?;
     let of = resolve_path(&mut client, &args.path, &args.volume)?;
-    let info = gather(&mut client, of)?;
+    let info = gather(&mut client, of.clone())?;
     if info.facts.kind == "absent" && info.conflicts.conflicts == 0 {
         let path = quoted(&args.path);
         let failure = CommandError::failed(format!("{path} does not exist"));
         return Err(match &info.changed {
-            Some(last) => failure.hint(format!(
-                "{}; to bring it back: cellfs restore {path}",
-                describe_change(last)
-            )),
+            Some(last) => failure.hint(match find_obstacle(&mut client, of) {
+                Some(why) => format!("{}; its content is {why}", describe_change(last)),
+                None => format!(
+                    "{}; to bring it back: cellfs restore {path}",
+                    describe_change(last)
+                ),
+            }),
             None => failure.hint("cellfs deleted lists the files that can be restored"),
         });
     }

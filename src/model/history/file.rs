@@ -186,11 +186,12 @@ impl VolumeHistory {
         let src = self.source(&*stage);
         let after = file_at(src, &step.state, t.id)?;
         let mut before = Vec::new();
-        let mut last_births = 0;
+        // Unknown if the previous commit of the branch is hidden behind that of another node.
+        let mut last_births = (step.stamp.seq == 1).then_some(0);
         for p in &step.frontier {
             let p = self.load_commit(p)?;
             if p.stamp.branch == step.stamp.branch {
-                last_births = p.births;
+                last_births = Some(p.births);
             }
             before.push(file_at(src, &p.state, t.id)?);
         }
@@ -226,7 +227,7 @@ impl VolumeHistory {
             Some(current) if none_had => {
                 t.absent = true;
                 wanted.extend(&current.dots);
-                let born = t.is_from_branch_of(step) && t.id.n > last_births;
+                let born = t.is_from_branch_of(step) && last_births.is_some_and(|it| t.id.n > it);
                 t.done |= born;
                 let what = if born { "created" } else { "restored" };
                 (vec![what], current.path.clone(), None)

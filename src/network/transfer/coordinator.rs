@@ -636,6 +636,9 @@ fn describe_stall(why: StallReason) -> &'static str {
     match why {
         StallReason::NoPeer => "no other node is connected",
         StallReason::NoHolder => "no node that is connected has the content",
+        StallReason::Unanswered => {
+            "the connected nodes have not yet said whether they have the content"
+        }
         StallReason::HoldersSuspended => "the nodes that have the content do not answer",
         StallReason::Disk => "cannot write the content to this node's disk",
     }

@@ -194,6 +194,8 @@ pub(crate) enum StallReason {
     NoPeer,
     /// No connected peer has the missing chunks.
     NoHolder,
+    /// A connected peer has yet to say which chunks it has.
+    Unanswered,
     /// The peers with the missing chunks are suspended after failures.
     HoldersSuspended,
     /// Writes to the local disk fail.

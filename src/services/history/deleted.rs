@@ -2,21 +2,37 @@
 //!
 //! Threads: a blocking thread of the runtime.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
 use super::commands::{DeletedFilesCommand, RestoreCommand};
 use super::reports::{ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile};
 use super::{HistoryService, use_current_name};
+use crate::base::id::Oid;
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::history_tip;
 use crate::model::history::deleted::{DeletionQuery, FileDeletion};
 use crate::model::record::model::FileKind;
+use crate::services::handover::holdings;
+use crate::services::handover::wire::ContentName;
+use crate::services::inventory::InventoryItem;
+use crate::services::inventory::kinds::ContentKind;
 use crate::services::volumes::commands::PathRequest;
+use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 
 /// The most bytes of files in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 768 << 10;
 /// More files than this never fit a report.
 const FILES_MAX: u32 = 4096;
+
+/// How long the list waits for the members to say which content they have.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Returns the start of a time, in milliseconds since 1970.
 fn parse_since(text: &str) -> CommandResult<u64> {
@@ -43,6 +59,11 @@ impl HistoryService {
         if list.files.iter().any(|it| it.content.0 == FileKind::Large) {
             self.surveyor.refresh_expired(&volume)?;
         }
+        let large = list
+            .files
+            .iter()
+            .filter(|it| it.content.0 == FileKind::Large);
+        let unavailable = self.find_unavailable(&volume, large.map(|it| it.content.1));
         let names = self.members.names();
         let describe = |file: FileDeletion| {
             let refusal = volume.check_readable(file.content.0, file.content.1).err();
@@ -54,6 +75,7 @@ impl HistoryService {
                 expired: !purged
                     && (file.size.is_none() || matches!(refusal, Some(VolumeError::Expired))),
                 purged,
+                unavailable: unavailable.contains(&file.content.1),
                 path: file.path,
                 size: file.size.filter(|size| !purged || *size > 0),
                 time: file.time,
@@ -74,6 +96,40 @@ impl HistoryService {
             files,
             directory: (list.directory).map(|(path, revision)| DeletedDirectory { path, revision }),
         })
+    }
+
+    /// Returns the large files that neither this node nor a connected one has, whatever the policy says
+    /// today. Returns none if the members are slow to answer.
+    fn find_unavailable(
+        &self,
+        volume: &Arc<Volume>,
+        heads: impl Iterator<Item = Oid>,
+    ) -> HashSet<Oid> {
+        let is_lacking = |head: &Oid| {
+            !volume.has_expired(head)
+                && volume
+                    .missing_chunks(head, 1)
+                    .is_ok_and(|it| !it.is_empty())
+        };
+        let name = |head| {
+            let sha256 = volume.manifest_head(&head).ok()?.sha256;
+            Some(ContentName::of(&InventoryItem::new(
+                volume,
+                ContentKind::OldVersion,
+                sha256,
+                Some(head),
+            )))
+        };
+        let lacking: Vec<_> = heads.filter(is_lacking).filter_map(name).collect();
+        let members = self.members.connected();
+        let asking = self
+            .holdings
+            .ask_members(volume, (&lacking, false), &members);
+        let answers = Handle::current().block_on(async { timeout(ANSWER_PATIENCE, asking).await });
+        let all = lacking.iter().zip(answers.unwrap_or_default());
+        all.filter(|it| !holdings::is_held(&it.1))
+            .filter_map(|it| it.0.head())
+            .collect()
     }
 
     pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {

@@ -72,6 +72,24 @@ pub struct RestorableFile {
     pub expired: bool,
     /// The content was purged.
     pub purged: bool,
+    /// Neither this node nor a connected one has the content.
+    #[serde(default)]
+    pub unavailable: bool,
+}
+
+impl RestorableFile {
+    /// Returns why the file cannot be restored now, if it cannot.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<&'static str> {
+        match self {
+            Self { purged: true, .. } => Some("purged"),
+            Self { expired: true, .. } => Some("expired"),
+            Self {
+                unavailable: true, ..
+            } => Some("on no connected node"),
+            _ => None,
+        }
+    }
 }
 
 /// A deleted directory.
@@ -174,7 +192,9 @@ impl SkipReason {
         match self {
             Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
             Self::Local => "copy the old version from .cellfs/at, or remove the local entry first",
-            Self::Unavailable => "start a node that had the version: cellfs node list",
+            Self::Unavailable => {
+                "if a node that had the version is off, start it; see: cellfs node list"
+            }
         }
     }
 }

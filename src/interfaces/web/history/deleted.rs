@@ -67,7 +67,7 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
 }
 
 fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
-    let (at, is_gone) = (Some(file.revision.as_str()), file.expired || file.purged);
+    let (at, is_gone) = (Some(file.revision.as_str()), file.obstacle().is_some());
     let shown = name(file.path.as_bytes());
     html! {
         tr {
@@ -77,7 +77,7 @@ fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
             td data-label="Size" { @if let Some(size) = file.size { (format_bytes(size)) } }
             td.end {
                 @if is_gone {
-                    (badge("gray", if file.purged { "Purged" } else { "Expired" }))
+                    (badge("gray", if file.purged { "Purged" } else if file.expired { "Expired" } else { "On no connected node" }))
                 } @else if place.request.may_write() {
                     form method="post" action=(place.link("restore").at(at)) {
                         button.small aria-label={ "Restore " (visible_text(file.path.as_bytes())) } { "Restore" }

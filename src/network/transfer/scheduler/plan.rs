@@ -429,9 +429,16 @@ impl ChunkScheduler {
         if up.peek().is_none() {
             return Some(StallReason::NoPeer);
         }
+        let is_unknown = |peer: &NodeId| {
+            (f.holders.get(peer)).map_or_else(|| !self.unlinked.contains(peer), |it| !it.is_known)
+        };
+        let lack = match up.clone().any(|(peer, _)| is_unknown(peer)) {
+            true => StallReason::Unanswered,
+            false => StallReason::NoHolder,
+        };
         let mut holders = up.filter(|(n, _)| f.can_supply(**n)).peekable();
         if holders.peek().is_none() {
-            return (!self.is_searching(f)).then_some(StallReason::NoHolder);
+            return (!self.is_searching(f)).then_some(lack);
         }
         let is_served = holders.any(|(_, p)| p.is_available(now));
         (!is_served).then_some(StallReason::HoldersSuspended)

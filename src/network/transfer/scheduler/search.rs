@@ -168,6 +168,29 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_that_has_not_answered_is_not_said_to_lack_the_content() {
+        use super::super::StallReason;
+
+        let (mut scheduler, peer, file) = (ChunkScheduler::new(7), NodeId([1; 32]), 1);
+        let (lens, missing, keep) = ([1000; 9].into(), only_chunk(0), true);
+        scheduler.handle(SchedulerInput::Up(peer), 0);
+        scheduler.handle(
+            SchedulerInput::Open {
+                file,
+                lens,
+                missing,
+                keep,
+            },
+            0,
+        );
+        let reason = |it: &ChunkScheduler| it.stall_reason(&it.files[&file], 10);
+        assert_eq!(reason(&scheduler), Some(StallReason::Unanswered));
+        let held = ChunkAvailability::Nothing;
+        scheduler.handle(SchedulerInput::Availability { peer, file, held }, 5);
+        assert_eq!(reason(&scheduler), Some(StallReason::NoHolder));
+    }
+
+    #[test]
     fn a_background_search_waits_for_late_answers_and_for_spreading_content() {
         assert_eq!(count_queried(None, false, 7_000), 1);
         let part = ChunkAvailability::Some(only_chunk(5));
