@@ -12,7 +12,6 @@ use std::sync::Mutex;
 
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::sync::lock;
-use crate::base::sys;
 use crate::storage::chunk::ChunkedFile;
 use crate::storage::chunk::cut::GrowingFileChunker;
 
@@ -63,7 +62,9 @@ impl AppendHasher {
         state.end.is_some_and(|end| end >= hashed + STEP_BYTES_MIN)
     }
 
-    /// Hashes some new bytes, and starts writing them to the disk. Only one thread may call this.
+    /// Hashes some new bytes. Only one thread may call this.
+    ///
+    /// Starts no writeback, because each sync of the journal would then wait behind these bytes.
     pub(super) fn step(&self, file: &File) -> io::Result<()> {
         let mut state = lock(&self.0);
         let (Some(end), breaks) = (state.end, state.breaks) else {
@@ -73,7 +74,6 @@ impl AppendHasher {
         drop(state);
         let start = chunker.covered();
         let done = chunker.advance(file, end.min(start + STEP_BYTES));
-        sys::start_writeback(file, start..chunker.covered());
         let mut state = lock(&self.0);
         if state.breaks == breaks {
             match done {
