@@ -1,12 +1,27 @@
 //! Renaming and removing volumes, with members that are away.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
+use crate::harness::observers::{fetch_route, url_token_header};
 use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn has_volume(node: &RunningNode, id: &str) -> bool {
     node.state().join("volumes").join(id).exists()
+}
+
+/// Waits until a node has neither the directory of a volume nor a descriptor below it.
+fn wait_until_freed(node: &RunningNode, id: &str) {
+    let list_remains = || -> Vec<PathBuf> {
+        let open = fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("a process");
+        let open = open.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
+        let open = open.filter(|it| it.to_string_lossy().contains(&format!("/{id}/")));
+        open.chain(has_volume(node, id).then(|| id.into()))
+            .collect()
+    };
+    let describe = || format!("{} frees {:?}", node.name(), list_remains());
+    wait_until(SOON, || list_remains().is_empty(), describe);
 }
 
 fn refusal(node: &RunningNode, words: &[&str]) -> String {
@@ -85,16 +100,8 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     a.cli(&["volume", "remove", "old", "--yes"]);
     let b = stopped.start();
     c.cli(&["node", "resume"]);
-    let holds_files = |node: &RunningNode| {
-        let open = fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap();
-        let mut open = open.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
-        has_volume(node, "old") || open.any(|it| it.to_string_lossy().contains("/old/"))
-    };
-    wait_until(
-        SOON,
-        || !holds_files(&a) && !holds_files(&b),
-        || "the volume stays".to_owned(),
-    );
+    wait_until_freed(&a, "old");
+    wait_until_freed(&b, "old");
     let warns = || c.cli(&["status"]).contains("volume old was removed");
     wait_until(SOON, warns, || c.cli(&["status"]));
     assert!(refusal(&c, &["sync", "--volume", "old"]).contains("was removed"));
@@ -123,6 +130,49 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     assert_eq!(Vec::from_iter(names), ["new"]);
     assert!(refusal(&a, &["volume", "remove", "old", "--yes"]).contains("is mounted"));
     b.cli(&["node", "leave"]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_removal_spares_what_only_one_node_can_see() {
+    let lab = TestCluster::new();
+    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().unwrap();
+    for volume in ["ignoring", "uploading", "aside"] {
+        a.cli(&["volume", "create", volume]);
+        write_into(&lab, &a, volume, (volume, b"shared"));
+        a.cli(&["sync", "--volume", volume]);
+    }
+    write_into(&lab, &b, "ignoring", (".cellfsignore", b".env\n"));
+    b.cli(&["sync", "--volume", "ignoring"]);
+    let dir = lab.mount_point("local");
+    b.cli(&["mount", dir.to_str().unwrap(), "--volume", "ignoring"]);
+    fs::write(dir.join(".env"), "mine").unwrap();
+    b.cli(&["umount", dir.to_str().unwrap()]);
+    let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+    let route = format!("/uploading.git/info/lfs/objects/{sha256}");
+    let header = url_token_header(&b, &["--write"]);
+    let upload = fetch_route(&b, &route, &["-X", "PUT", "-d", "abc", "-H", &header]);
+    assert_eq!(upload.0, 200, "{upload:?}");
+    let aside = b.state().join("volumes/aside/aside");
+    fs::create_dir(&aside).unwrap();
+    fs::write(aside.join("1-1"), "rescued").unwrap();
+
+    for volume in ["ignoring", "uploading", "aside"] {
+        a.cli(&["volume", "remove", volume, "--yes"]);
+    }
+    // A start judges the volumes again, and no longer knows when the upload came.
+    let b = b.stop().start();
+    a.cli(&["volume", "create", "witness"]);
+    a.cli(&["volume", "remove", "witness", "--yes"]);
+    wait_until_freed(&b, "witness");
+    for volume in ["ignoring", "uploading", "aside"] {
+        assert!(
+            b.cli(&["status"])
+                .contains(&format!("volume {volume} was removed"))
+        );
+        b.cli(&["volume", "remove", volume, "--yes"]);
+        wait_until_freed(&b, volume);
+    }
 }
 
 #[needs::fuse]

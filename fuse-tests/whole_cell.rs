@@ -274,6 +274,17 @@ fn purge_finds_a_version_that_a_concurrent_head_still_has() {
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
+fn a_huge_file_is_right_on_every_node() {
+    const STEPS: &str = "join n2 share; join n3 none; write n1 top small; settle; edit-huge n1";
+    let steps = parse_steps(STEPS).expect("valid steps");
+    let report = run_sequence("the huge file", &steps, None).expect("no violation");
+    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
+    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
 fn a_rollback_on_the_server_reaches_every_folder() {
     const STEPS: &str = "join n2 share; write n1 a/1 large; settle; mirror n1 both; roll-back n2;
         write n1 a/2 small; settle";
@@ -295,13 +306,14 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
     let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
     for seed in (first_seed..).take(rounds("CELLFS_TEST_CELL_CHAIN_SEQUENCES", 1)) {
         let (mut cell, mut report) = (Cell::found(None), RunReport::default());
-        cell.is_chain = true;
+        (cell.is_chain, cell.is_patient) = (true, true);
         cell.apply_network_cut();
         for step in parse_steps(OPENING).expect("valid steps") {
             step.take(&mut cell)
                 .unwrap_or_else(|why| panic!("{step}: {why:?}"));
             cell.apply_expiry();
         }
+        cell.is_patient = false;
         let status = cell.run(1, &["status"]).text();
         assert!(status.contains("through n2, n3"), "{status}");
         let mut steps = generate::generate(seed);

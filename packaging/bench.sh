@@ -14,7 +14,8 @@
 #         measures the memory for many files. Needs root, and takes 20 minutes.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
-# mount   Compares file system workloads on cellfs, ext4 and bindfs. Needs root.
+# mount   Compares file system workloads on cellfs, ext4 and bindfs. Run by an ordinary user, it measures
+#         a mount without passthrough.
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
@@ -93,12 +94,14 @@ get_conda_rivals() {
 
 if [ -z "${CELLFS_BENCH_BESIDE-}" ] && { wanted files || wanted large || wanted scale || wanted mount; }; then
     release=3d29ec6
-    if [ ! -x "$target/$release/target/release/cellfs" ]; then
-        mkdir -p "$target/$release"
-        git archive "$release" | tar x -C "$target/$release"
-        (cd "$target/$release" && cargo build --release --locked --quiet --target-dir target)
+    export CELLFS_BENCH_BESIDE=$target/$release/cellfs
+    if [ ! -x "$CELLFS_BENCH_BESIDE" ]; then
+        mkdir -p "$target/$release/source"
+        git archive "$release" | tar x -C "$target/$release/source"
+        # The shared target directory saves building the dependencies again.
+        (cd "$target/$release/source" && cargo build --release --locked --quiet --target-dir "$target")
+        mv "$target/release/cellfs" "$CELLFS_BENCH_BESIDE"
     fi
-    export CELLFS_BENCH_BESIDE=$target/$release/target/release/cellfs
 fi
 
 if wanted scale; then

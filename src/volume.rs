@@ -12,6 +12,7 @@
 //! Threads: a worker per volume, plus the callers' threads.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -55,6 +56,7 @@ mod growth;
 mod growth_checks;
 pub mod handover;
 mod ignore;
+pub mod in_place;
 pub mod inode;
 pub mod inode_table;
 mod journal_trim;
@@ -111,6 +113,7 @@ use warnings::VolumeWarnings;
 use writer::CommitWriter;
 
 pub use crate::base::ref_update::RequestedRefUpdate;
+pub use append_hash::HashedChunks;
 pub use apply_changes::{ChangeMaker, ChangeRequest};
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use ignore::LocalEntry;
@@ -156,6 +159,9 @@ pub trait CommitListener: Send + Sync {
     fn wants_previews(&self) -> bool {
         false
     }
+
+    /// Called when a program has written the beginning of a new large file, which may leave the node.
+    fn began_large_file(&self, _volume: &VolumeName, _file: Arc<File>, _hashed: HashedChunks) {}
 
     /// Called when a small change of a large file is durable, before the file is hashed.
     fn previewed(&self, _volume: &VolumeName, _preview: FilePreview) {}

@@ -145,6 +145,8 @@ pub(super) struct Cell {
     pub(super) has_new_number: bool,
     /// Whether each machine hears only the two with the neighbouring numbers.
     pub(super) is_chain: bool,
+    /// Whether steps get the time for a slow link although there is none, because they must succeed.
+    pub(super) is_patient: bool,
     /// The heads that nodes had after their writes.
     heads: BTreeSet<String>,
     pub(super) lab: TestCluster,
@@ -179,6 +181,7 @@ impl Cell {
             has_layout: false,
             has_new_number: false,
             is_chain: false,
+            is_patient: false,
             heads: BTreeSet::new(),
             lab,
             relay,
@@ -192,7 +195,10 @@ impl Cell {
 
     /// Extends a time after which a step gives up, so that the step can succeed on a slow link too.
     pub(super) fn add_link_time(&self, time: Duration) -> Duration {
-        self.relay.as_ref().map_or(time, |_| time + LINK_TIME)
+        match self.relay.is_some() || self.is_patient {
+            true => time + LINK_TIME,
+            false => time,
+        }
     }
 
     /// Returns [`Self::add_link_time`] of some seconds as the value of a timeout option.

@@ -376,7 +376,8 @@ fn check_stopped_nodes(cell: &mut Cell) -> StepResult {
     for node in cell.members() {
         cell.stop(node)?;
         let volumes = std::fs::read_dir(cell.state(node).join("volumes")).expect("volumes");
-        for repository in volumes.flatten().map(|it| it.path().join("git")) {
+        let volumes = volumes.flatten().filter(|it| it.file_name() != ".uploads");
+        for repository in volumes.map(|it| it.path().join("git")) {
             if let Err(panic) = catch_unwind(|| git::fsck(&repository)) {
                 let said = panic.downcast_ref::<String>().cloned();
                 return violate("git fsck fails", said.unwrap_or_default());

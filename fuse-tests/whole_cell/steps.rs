@@ -8,6 +8,7 @@
 mod containers;
 mod copies;
 mod files;
+mod huge_files;
 mod leaders;
 mod machines;
 mod members;
@@ -63,6 +64,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("volumes", "restrict", &[Running, Member], copies::restrict),
     kind("volumes", "put-restricted", &[Running, SIZE], copies::put_restricted),
     kind("volumes", "remove-volume", &[Running, SIZE], copies::remove_volume),
+    kind("volumes", "edit-huge", &[Running], huge_files::write_and_edit),
     kind("retention", "policy", &[Running, POLICY], retention::set_policy),
     kind("retention", "gc", &[Running], retention::collect),
     kind("retention", "pass-month", &[], retention::pass_month),

@@ -1,5 +1,6 @@
 //! Reading, writing, truncating and syncing regular files.
 
+use std::ops::Range;
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::model::record::model::FileKind;
 use crate::storage::journal::JournalPatch;
 use crate::volume::error::VolumeError;
+use crate::volume::in_place::fits_in_place;
 use crate::volume::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::volume::overlay_file::OverlayFile;
@@ -72,7 +74,8 @@ impl VolumeFs {
         let mut n = u32::try_from(bytes.len()).map_err(|_| VolumeError::Invalid("write size"))?;
         let mut end = offset.saturating_add(u64::from(n));
         let (mut table, prepared, at) = loop {
-            let (table, prepared) = self.lock_for_write(ino, end)?;
+            let overwritten = (!appends).then_some(offset..end);
+            let (table, prepared) = self.lock_for_range(ino, end, overwritten)?;
             if !appends {
                 break (table, prepared, offset);
             }
@@ -136,6 +139,17 @@ impl VolumeFs {
         ino: InodeNumber,
         end: u64,
     ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
+        self.lock_for_range(ino, end, None)
+    }
+
+    /// Like [`Self::lock_for_write`]. If only the range `overwritten` changes, that may happen in the
+    /// file's container.
+    fn lock_for_range(
+        &self,
+        ino: InodeNumber,
+        end: u64,
+        mut overwritten: Option<Range<u64>>,
+    ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
         let max = self.volume.file_bytes_max();
         if end > max {
             return Err(VolumeError::TooLarge(max));
@@ -145,11 +159,26 @@ impl VolumeFs {
             let table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;
             let i = table.inode(ino)?;
             let is_first = needs_open_patch(i);
+            let in_place = (overwritten.clone())
+                .filter(|it| i.passthrough.is_none() && fits_in_place(it, i.data.len()));
+            let range = in_place.clone().unwrap_or(0..u64::MAX);
             match &i.data {
-                InodeContent::Overlay(s) if s.is_frozen() => {
+                InodeContent::Overlay(s) if !s.allows_write(&range) => {
                     let s = s.clone();
                     drop(table);
-                    self.volume.thaw_overlay(&s)?;
+                    if in_place.is_none() || !self.volume.prepare_overwrite(&s, &range)? {
+                        self.volume.thaw_overlay(&s)?;
+                    }
+                }
+                InodeContent::Blob { id, chunked, .. }
+                    if *chunked && in_place.is_some() && prepared.copy_of(&i.data).is_none() =>
+                {
+                    let (data, head) = (i.data.clone(), *id);
+                    drop(table);
+                    match self.volume.borrow_container(&head, &range)? {
+                        Some(file) => prepared.copy = Some((data, file)),
+                        None => overwritten = None,
+                    }
                 }
                 // The overlay file was synced before binding.
                 InodeContent::Overlay(_) if i.is_write_passthrough() => {
@@ -345,7 +374,7 @@ impl VolumeFs {
             self.begin_write(table, ino, len, prepared)?;
         }
         let i = table.inode(ino)?;
-        let is_frozen = matches!(&i.data, InodeContent::Overlay(s) if s.is_frozen());
+        let is_frozen = matches!(&i.data, InodeContent::Overlay(s) if s.needs_thaw());
         let (id, removed) = (i.id(), i.removed);
         let is_first = (needs_open_patch(i) || is_frozen && !removed) && !passthrough;
         let is_stored = matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_));

@@ -10,6 +10,7 @@ use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::model::record::model::FileKind;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
+use crate::volume::in_place::IN_PLACE_BYTES_MIN;
 use crate::volume::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::volume::inode_table::InodeTable;
 use crate::volume::overlay_file::OverlayFile;
@@ -161,7 +162,7 @@ impl VolumeFs {
         let passthrough = access.passthrough && !(access.write && xattr::is_privileged(i));
         let plain = i.kind == FileKind::File && !(i.removed && i.passthrough.is_none());
         let use_overlay = |s: &Arc<OverlayFile>, is_bound: bool| {
-            let is_ready = !access.write || !s.is_frozen() && (is_bound || ready.is_synced(s));
+            let is_ready = !access.write || !s.needs_thaw() && (is_bound || ready.is_synced(s));
             match is_ready {
                 true => OpenStrategy::Passthrough(s.clone()),
                 false => OpenStrategy::Prepare,
@@ -176,6 +177,15 @@ impl VolumeFs {
             (InodeContent::Overlay(s), Some(d)) if access.passthrough => use_overlay(s, d.writable),
             (_, Some(_)) => OpenStrategy::Cached,
             _ if is_open || !plain || !passthrough => OpenStrategy::Cached,
+            // Passthrough would need all of the file, where this writer may change little or truncate.
+            (InodeContent::Overlay(s), None)
+                if access.write
+                    && !access.keeps_content
+                    && s.needs_thaw()
+                    && s.len() >= IN_PLACE_BYTES_MIN =>
+            {
+                OpenStrategy::Cached
+            }
             (InodeContent::Overlay(s), None) => use_overlay(s, false),
             (InodeContent::Blob { id, len, chunked }, None) => {
                 let large = match access.write {
@@ -210,7 +220,7 @@ impl VolumeFs {
     ) -> FsResult<()> {
         let s = match &data {
             InodeContent::Overlay(s) => {
-                if write && s.is_frozen() {
+                if write && s.needs_thaw() {
                     self.volume.thaw_overlay(s)?;
                 }
                 s.clone()

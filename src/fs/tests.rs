@@ -27,6 +27,7 @@ mod evict;
 mod failing;
 mod forged_manifests;
 mod identity;
+mod in_place;
 mod invalidation;
 mod large;
 mod links;

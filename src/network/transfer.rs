@@ -16,6 +16,7 @@
 mod coordinator;
 mod delta_bases;
 mod download;
+mod early;
 mod entry;
 mod repeats;
 mod scheduler;
@@ -154,6 +155,7 @@ enum TransferMessage {
     Keep(VolumeName, Vec<(Oid, Option<Oid>)>, DownloadPurpose),
     Pace(DownloadPace),
     Unkeep(VolumeName, Vec<Oid>),
+    ForgetVolume(VolumeName),
     Range(RangeRequest),
     Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
     Held(NodeId, Vec<DownloadId>, Option<Vec<ChunkAvailability>>),
@@ -203,6 +205,7 @@ struct TransferContext {
     /// Bytes of chunks received since the node started.
     received_bytes: AtomicU64,
     uploads: UploadLimiter,
+    early: early::EarlyFiles,
     writers: Semaphore,
     splicers: Semaphore,
     status: Mutex<DownloadStatus>,
@@ -234,6 +237,7 @@ impl TransferService {
             discarded: RwLock::default(),
             received_bytes: AtomicU64::new(0),
             uploads: UploadLimiter::default(),
+            early: early::EarlyFiles::default(),
             writers: Semaphore::new(WRITERS),
             splicers: Semaphore::new(SPLICERS),
             status: Mutex::default(),
@@ -332,6 +336,12 @@ impl TransferService {
     /// Stops the background download of the files. Downloaded chunks stay.
     pub fn unkeep(&self, volume: &VolumeName, heads: Vec<Oid>) {
         self.send_blocking(TransferMessage::Unkeep(volume.clone(), heads));
+    }
+
+    /// Stops the background downloads of a removed volume.
+    pub fn forget_volume(&self, volume: &VolumeName) {
+        self.discard_early_files(volume);
+        self.send_blocking(TransferMessage::ForgetVolume(volume.clone()));
     }
 
     /// Like [`Self::unkeep`], but once this returns, no chunk that is under way reaches the disk. That

@@ -128,7 +128,10 @@ impl CheckoutService {
         (retries, wants_copy): (bool, bool),
     ) -> Option<LargeFileCopy> {
         let (mut failures, mut next) = (Vec::new(), None);
-        for volume in self.volumes.all() {
+        let open = self.volumes.all();
+        let is_open = |it: &VolumeCheckout| open.iter().any(|volume| it.is_of(volume));
+        state.volumes.retain(|_, it| is_open(it));
+        for volume in open {
             let name = volume.name().clone();
             let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));
             let checkout = state.volumes.entry(name.clone()).or_insert_with(create);

@@ -4,28 +4,34 @@
 //! node deletes its copy when it learns of the setting.
 //!
 //! Invariant: a node deletes nothing that the removing node had not seen, and no volume that is in use.
-//! It keeps such a volume, and warns. Tasks: one job, which sleeps until the settings change.
+//! It keeps such a volume, and warns. Only a command on the node itself gives up what no other node can
+//! see: local paths, files in `aside/`, and uploads that no commit names.
+//!
+//! Tasks: one job, which sleeps until the settings change.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::VolumeName;
+use crate::base::id::{NodeId, VolumeName};
 use crate::base::jobs;
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
 use crate::control::command;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::table::CommandTable;
+use crate::network::transfer::TransferService;
 use crate::services::blocking::Blocking;
 use crate::services::copies::keep::KeepService;
 use crate::services::inventory::InventoryService;
+use crate::services::inventory::kinds::ContentKind;
 use crate::services::members::MemberService;
 use crate::services::mirrors::MirrorService;
 use crate::services::objects::ObjectService;
 use crate::services::replication::{ReplicationService, ReplicatorMessage};
+use crate::services::retention::survey::ContentSurveyor;
 use crate::services::roles::hosts::REMOVED_PREFIX;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::{MountedFolders, VolumeService};
@@ -67,6 +73,8 @@ struct VolumeContent {
     commits: Vec<Dot>,
     /// A hash of the ids of the objects, if there are any.
     objects: Option<String>,
+    /// The nodes on which the command ran.
+    removers: Vec<NodeId>,
 }
 
 impl VolumeContent {
@@ -80,6 +88,14 @@ impl VolumeContent {
     }
 }
 
+/// What is left of a volume that this node has deleted.
+#[derive(Debug)]
+pub(crate) enum DeletedVolume {
+    /// Tasks that began before the deletion may still fill caches and create directories.
+    InUse(Weak<Volume>),
+    Gone,
+}
+
 /// See the module documentation.
 pub(crate) struct VolumeRemover {
     pub(crate) members: Arc<MemberService>,
@@ -91,8 +107,10 @@ pub(crate) struct VolumeRemover {
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) mirrors: Arc<MirrorService>,
     pub(crate) folders: Arc<dyn MountedFolders>,
-    /// The removed volumes of which nothing is left here. Held while a volume is deleted.
-    pub(crate) gone: Mutex<BTreeSet<VolumeName>>,
+    pub(crate) surveyor: Arc<ContentSurveyor>,
+    pub(crate) transfers: TransferService,
+    /// Held while a volume is deleted.
+    pub(crate) deleted: Mutex<BTreeMap<VolumeName, DeletedVolume>>,
 }
 
 impl VolumeRemover {
@@ -140,36 +158,67 @@ impl VolumeRemover {
         VolumeContent {
             commits: seen.map(|(branch, seq)| Dot { branch, seq }).collect(),
             objects: last.map(|_| hasher.finalize().to_string()),
+            removers: vec![self.members.id()],
         }
     }
 
-    /// Deletes a removed volume from this node, if it may go. Returns whether it is gone. Blocking.
+    /// Returns whether this node stores large content that no commit and no object names.
+    fn has_loose_uploads(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
+        let survey = self.surveyor.survey(volume, None, &[])?;
+        let mut stored = survey.contents.values().filter(|it| it.is_stored);
+        Ok(stored.any(|it| matches!(it.kind, ContentKind::Upload | ContentKind::Unnamed)))
+    }
+
+    /// Deletes an open volume unless the node must keep it. Returns whether it is deleted. Blocking.
+    fn delete_if_given_up(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
+        let (id, settings) = (volume.name(), self.settings.current());
+        let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
+        let given_up: VolumeContent =
+            serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default();
+        let is_remover = given_up.removers.contains(&self.members.id());
+        let uploads = volume.recent_uploads();
+        let has_own_files = |it: &Volume| {
+            !it.local().is_empty() || it.kept_aside().is_some() || it.recent_uploads() != uploads
+        };
+        let may_go = |it: &Volume| {
+            self.check_unused(id).is_ok()
+                && it.dirty() == 0
+                && (is_remover || !has_own_files(it))
+                && self.read_content(it).is_within(&given_up)
+        };
+        Ok(may_go(volume)
+            && (is_remover || !self.has_loose_uploads(volume)?)
+            && self.volumes.delete(id, may_go)?)
+    }
+
+    /// Deletes a removed volume from this node, if it may go. Returns whether it is deleted. Blocking.
     fn delete_here(&self, id: &VolumeName) -> CommandResult<bool> {
-        let mut gone = lock(&self.gone);
-        if gone.contains(id) {
-            return Ok(true);
-        }
+        let mut deleted = lock(&self.deleted);
         if let Some(volume) = self.volumes.get(id) {
-            let settings = self.settings.current();
-            let value = settings
-                .get(&format!("{REMOVED_PREFIX}{id}"))
-                .unwrap_or_default();
-            let given_up = serde_json::from_slice(value).unwrap_or_default();
-            let may_go = |it: &Volume| {
-                self.check_unused(id).is_ok()
-                    && it.dirty() == 0
-                    && self.read_content(it).is_within(&given_up)
-            };
-            if !may_go(&volume) || !self.volumes.delete(id, may_go)? {
+            if !self.delete_if_given_up(&volume)? {
                 return Ok(false);
             }
             tracing::info!(volume = %id, "deleted a removed volume");
+            deleted.insert(id.clone(), DeletedVolume::InUse(Arc::downgrade(&volume)));
         }
+        // The last user is gone before this cleanup begins, or the cleanup runs again.
+        let is_last = match deleted.get(id) {
+            Some(DeletedVolume::Gone) => return Ok(true),
+            Some(DeletedVolume::InUse(volume)) => {
+                let is_unused = volume.strong_count() == 0;
+                self.volumes.delete(id, |_| false)? && is_unused
+            }
+            None => true,
+        };
+        self.volumes.forget(id);
         self.inventory.state.forget(id);
         self.keep.state.forget(id);
+        self.transfers.forget_volume(id);
         self.replication
             .send(ReplicatorMessage::Removed(id.clone()));
-        gone.insert(id.clone());
+        if is_last {
+            deleted.insert(id.clone(), DeletedVolume::Gone);
+        }
         Ok(true)
     }
 
@@ -220,7 +269,9 @@ impl VolumeRemover {
         let extend = move |earlier: Option<&[u8]>| {
             let earlier: Option<VolumeContent> =
                 earlier.and_then(|it| serde_json::from_slice(it).ok());
-            content.commits.extend(earlier.unwrap_or_default().commits);
+            let earlier = earlier.unwrap_or_default();
+            content.commits.extend(earlier.commits);
+            content.removers.extend(earlier.removers);
             serde_json::to_vec(&content)
                 .map(Some)
                 .map_err(CommandError::bug)
@@ -253,16 +304,22 @@ impl VolumeRemover {
                     .list(REMOVED_PREFIX)
                     .filter_map(|it| it.0.parse().ok()),
             );
-            let mut keeps_some = false;
+            let mut has_work_left = false;
             for id in ids {
                 let failure = format!("cannot delete the removed volume {id}");
-                let deletion = self.blocking(move |this| this.delete_here(&id));
-                keeps_some |= jobs::try_round(&failure, deletion).await != Some(true);
+                let deletion = self.blocking(move |this| {
+                    this.delete_here(&id)?;
+                    Ok(matches!(
+                        lock(&this.deleted).get(&id),
+                        Some(DeletedVolume::Gone)
+                    ))
+                });
+                has_work_left |= jobs::try_round(&failure, deletion).await != Some(true);
             }
             jobs::note_run();
             tokio::select! {
                 Ok(()) = settings.changed() => {}
-                () = tokio::time::sleep(RECHECK_INTERVAL), if keeps_some => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL), if has_work_left => {}
             }
         }
     }
@@ -295,6 +352,7 @@ mod tests {
                 })
                 .collect(),
             objects: objects.map(str::to_owned),
+            removers: Vec::new(),
         };
         let given_up = content(&[5, 2], Some("a"));
         assert!(content(&[5, 2], Some("a")).is_within(&given_up));

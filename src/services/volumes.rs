@@ -213,6 +213,13 @@ impl VolumeService {
         if let Some(s) = all.get(volume.name()) {
             return Ok(s.clone());
         }
+        // An index of a closed volume would outlive it, and create its directory again.
+        if !self
+            .get(volume.name())
+            .is_some_and(|it| Arc::ptr_eq(&it, volume))
+        {
+            return Err(VolumeError::Stopped.into());
+        }
         let s = Arc::new(LargeFileIndex::open(volume.clone())?);
         all.insert(volume.name().clone(), s.clone());
         Ok(s)
@@ -309,13 +316,20 @@ impl VolumeService {
         kept.retain(|it| self.roles.is_removed(it.name()));
         let describe = |name| {
             format!(
-                "volume {name} was removed, and is no longer synced. This node keeps it, because it is in use or has \
-                 later changes. Copy what you need, then run: cellfs volume remove {name}"
+                "volume {name} was removed, and is no longer synced. This node keeps it, because it is in use, or has \
+                 later changes, ignored files or uploads. Copy what you need, then run: cellfs volume remove {name}"
             )
         };
         kept.iter()
             .map(|it| describe(self.name_of(it.name())))
             .collect()
+    }
+
+    /// Frees what is cached for a closed volume.
+    pub(crate) fn forget(&self, id: &VolumeName) {
+        lock(&self.state.large_file_indexes).remove(id);
+        lock(&self.state.histories).remove(id);
+        lock(&self.state.attribute_scanners).remove(id);
     }
 
     /// Closes a volume, and deletes it from this node if `may_go` holds once all its writes are committed.
@@ -329,13 +343,14 @@ impl VolumeService {
         let closed = write_lock(&self.state.volumes).remove(id);
         if let Some(volume) = closed {
             let is_stopped = volume.stop().is_ok();
-            lock(&self.state.large_file_indexes).remove(id);
-            lock(&self.state.histories).remove(id);
-            lock(&self.state.attribute_scanners).remove(id);
+            self.forget(id);
             if !is_stopped || !may_go(&volume) {
                 drop((guard, volume));
                 return self.open(id).map(|_| false);
             }
+        }
+        if !self.dir().join(id.as_str()).exists() {
+            return Ok(true);
         }
         // After a crash, half a volume must not be opened.
         durable::create_dirs_with_mode(&self.uploads_dir(), 0o700)?;

@@ -4,6 +4,7 @@
 //! pass through the hooks at the end of this file.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
@@ -79,7 +80,9 @@ use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::services::{events, mirrors, replication, settings};
 use crate::volume::preview_table::FilePreview;
 use crate::volume::view::HeadInfo;
-use crate::volume::{AuthorIdentity, CommitListener, Volume, VolumeResult, VolumeStart};
+use crate::volume::{
+    AuthorIdentity, CommitListener, HashedChunks, Volume, VolumeResult, VolumeStart,
+};
 
 /// Builds a service in an `Arc` from clones of the handles in brackets, and from further fields.
 macro_rules! service {
@@ -225,9 +228,6 @@ impl Services {
                 options, members, settings, volumes, events, approval, replication, objects,
                 inventory
             ]);
-            let volume_remover = service!(VolumeRemover [
-                members, settings, volumes, objects, inventory, keep, replication, mirrors, folders
-            ] gone: Default::default());
 
             let presence = service!(PresenceTracker [
                 options, members, volumes
@@ -287,6 +287,10 @@ impl Services {
                 members, volumes, holdings, taker, losses, last_copies, availability, giver, leaving
             ]);
 
+            let volume_remover = service!(VolumeRemover [
+                members, settings, volumes, objects, inventory, keep, replication, mirrors, folders,
+                surveyor, transfers
+            ] deleted: Default::default());
             let history = service!(HistoryService [
                 options, members, volumes, objects, surveyor, holdings
             ]);
@@ -340,6 +344,9 @@ impl Services {
     pub(crate) fn request_table(&self) -> RequestTable {
         let mut table = RequestTable::default();
         self.transfers.serve_requests(&mut table);
+        let keep = Arc::downgrade(&self.keep);
+        let keeps_all = move |name: &_| keep.upgrade().is_some_and(|it| it.keeps_all(name));
+        (self.transfers).serve_early_uploads(&mut table, Box::new(keeps_all));
         self.settings.serve_requests(&mut table);
         self.volumes.serve_requests(&mut table);
         self.messages.serve_requests(&mut table);
@@ -518,6 +525,13 @@ impl CommitListener for CommitForwarder {
 
     fn wants_previews(&self) -> bool {
         (self.0.upgrade()).is_some_and(|services| services.members.has_connected_peers())
+    }
+
+    fn began_large_file(&self, volume: &VolumeName, file: Arc<File>, hashed: HashedChunks) {
+        if let Some(services) = self.0.upgrade() {
+            let upload = (services.transfers.clone()).upload_early(volume.clone(), file, hashed);
+            services.runtime.spawn(upload);
+        }
     }
 
     fn previewed(&self, volume: &VolumeName, preview: FilePreview) {

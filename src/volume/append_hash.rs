@@ -10,15 +10,51 @@ use std::fs::File;
 use std::io;
 use std::sync::Mutex;
 
+use tokio::sync::mpsc;
+
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::sync::lock;
 use crate::storage::chunk::ChunkedFile;
 use crate::storage::chunk::cut::GrowingFileChunker;
+use crate::storage::chunk::manifest::PositionedChunk;
 
 /// The bytes that are hashed between two checks for a cancellation.
 const STEP_BYTES: u64 = 16 << 20;
 /// Fewer new bytes are not worth a step.
 const STEP_BYTES_MIN: u64 = 4 << 20;
+
+/// A reader that is this many steps behind gets no more.
+const QUEUED_STEPS_MAX: usize = 1024;
+
+/// The chunks of a growing file, in order, step by step. Ends with the file, or at a write out of order.
+pub type HashedChunks = mpsc::Receiver<Vec<PositionedChunk>>;
+
+/// Chunks a growing file, and reports the chunks.
+#[derive(Debug, Default)]
+struct ReportingChunker {
+    chunker: GrowingFileChunker,
+    reader: Option<mpsc::Sender<Vec<PositionedChunk>>>,
+    /// The number and the total length of the reported chunks.
+    reported: (u32, u64),
+}
+
+impl ReportingChunker {
+    fn covered(&self) -> u64 {
+        self.chunker.covered()
+    }
+
+    fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
+        self.chunker.advance(file, len)?;
+        let new = self.chunker.chunks()[self.reported.0 as usize..].iter();
+        let new = Vec::from_iter(new.map(|&chunk| {
+            let (index, at) = self.reported;
+            self.reported = (index + 1, at + u64::from(chunk.len));
+            PositionedChunk { index, at, chunk }
+        }));
+        (self.reader).take_if(|it| !new.is_empty() && it.try_send(new).is_err());
+        Ok(())
+    }
+}
 
 #[derive(Debug, Default)]
 struct AppendState {
@@ -27,7 +63,7 @@ struct AppendState {
     /// Counts the writes out of order.
     breaks: u64,
     /// Absent before the first step and during a step.
-    chunker: Option<Box<GrowingFileChunker>>,
+    chunker: Option<Box<ReportingChunker>>,
 }
 
 /// Follows the writes to one file.
@@ -62,16 +98,24 @@ impl AppendHasher {
         state.end.is_some_and(|end| end >= hashed + STEP_BYTES_MIN)
     }
 
-    /// Hashes some new bytes. Only one thread may call this.
+    /// Hashes some new bytes. Only one thread may call this. The first step calls `on_begin`.
     ///
     /// Starts no writeback, because each sync of the journal would then wait behind these bytes.
-    pub(super) fn step(&self, file: &File) -> io::Result<()> {
+    pub(super) fn step(&self, file: &File, on_begin: &dyn Fn(HashedChunks)) -> io::Result<()> {
         let mut state = lock(&self.0);
         let (Some(end), breaks) = (state.end, state.breaks) else {
             return Ok(());
         };
-        let mut chunker = state.chunker.take().unwrap_or_default();
+        let chunker = state.chunker.take();
         drop(state);
+        let mut chunker = chunker.unwrap_or_else(|| {
+            let (reader, hashed) = mpsc::channel(QUEUED_STEPS_MAX);
+            on_begin(hashed);
+            Box::new(ReportingChunker {
+                reader: Some(reader),
+                ..ReportingChunker::default()
+            })
+        });
         let start = chunker.covered();
         let done = chunker.advance(file, end.min(start + STEP_BYTES));
         let mut state = lock(&self.0);
@@ -106,7 +150,8 @@ impl AppendHasher {
             }
             chunker.advance(file, chunker.covered() + STEP_BYTES)?;
         }
-        chunker.finish(file, len).map(Some)
+        chunker.advance(file, len)?;
+        chunker.chunker.finish(file, len).map(Some)
     }
 }
 
@@ -127,7 +172,7 @@ mod tests {
                 random.fill(&mut noise);
                 let bytes = &noise[..random.usize(2 << 20..3 << 20)];
                 end += u64::from(overlay.write_at(bytes, end).unwrap());
-                overlay.appends.step(&file).unwrap();
+                overlay.appends.step(&file, &drop).unwrap();
                 match random.u8(..24).max(if round < 2 { 3 } else { 0 }) {
                     0 => drop(overlay.write_at(b"header", 0).unwrap()),
                     1 => drop(overlay.write_at(b"middle", end / 2).unwrap()),

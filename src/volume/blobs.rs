@@ -252,7 +252,7 @@ impl Volume {
         let path = self.blobs.dir.join(id.to_string());
         let len = s.len();
         let mut all = self.lock_cache_files();
-        if len <= LARGE_BYTES || all.contains(&id) {
+        if len <= LARGE_BYTES || all.contains(&id) || s.loan().is_some() {
             return Ok(());
         }
         s.move_to(&path)?;
@@ -347,6 +347,7 @@ impl Volume {
                 tracing::warn!(error = %e, number, "cannot delete an overlay file");
             }
         }
+        self.restore_returned_containers();
     }
 
     /// Returns whether a file is closed and fully committed.

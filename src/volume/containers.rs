@@ -3,6 +3,7 @@
 //! - A new file without writers becomes a container at commit time. The overlay file is frozen,
 //!   hashed and hard-linked into the chunk store. The next write thaws the file: the chunks move
 //!   into packs and the container is removed.
+//! - A write within a very large file leaves the container, and [borrows](super::in_place) its file.
 //! - A modified copy of an earlier version becomes a container only after an idle period. Otherwise
 //!   every rewrite would move the whole content.
 //! - A container can back passthrough reads, for a single inode at a time, because a writer turns
@@ -79,6 +80,11 @@ impl Volume {
             let head = manifest::head_id(chunked_file);
             *freeze_state = FreezeState::Container(chunked_file.sha256, head);
             lock(&self.large.claimed).insert((chunked_file.sha256, head), Arc::downgrade(s));
+            s.set_loan(None);
+            // The chunks that the two versions share stay where they are.
+            if let Err(error) = chunks.end_loans(&*s.file()?) {
+                tracing::warn!(%error, "cannot remove the container of the previous version");
+            }
         }
         Ok(true)
     }
@@ -87,18 +93,12 @@ impl Volume {
     /// chunks into packs. The caller must not hold the table lock.
     pub(crate) fn thaw_overlay(&self, s: &Arc<OverlayFile>) -> VolumeResult<()> {
         let freeze_state = s.lock_freeze_state();
+        self.end_loan(s)?;
         if let FreezeState::Container(sha256, head) = *freeze_state {
             let chunks = self.chunks()?;
-            if if_present(fs::metadata(s.path()))?.is_none() {
-                self.link_container_into_overlay(s, &sha256)?;
-                self.register_overlay(s);
-            }
-            let is_first = lock(&self.large.removing).insert(sha256);
-            self.large.close_container(&sha256);
-            let moved = chunks.evict_matching(&sha256, &head, &mut |_| true);
-            if is_first {
-                lock(&self.large.removing).remove(&sha256);
-            }
+            self.link_container(s, &sha256)?;
+            let evict = || chunks.evict_matching(&sha256, &head, &mut |_| true);
+            let moved = self.while_container_is_closed(&sha256, evict);
             let moved = match moved {
                 // The container was already removed, or replaced by the file that really has the
                 // SHA-256.
@@ -114,11 +114,29 @@ impl Volume {
         Ok(())
     }
 
-    /// Hard-links a container that is open for passthrough into the overlay directory.
+    /// Runs `work` while the volume has no descriptor of a container for reading, and opens none.
+    pub(super) fn while_container_is_closed<T>(
+        &self,
+        sha256: &Sha256,
+        work: impl FnOnce() -> T,
+    ) -> T {
+        let is_first = lock(&self.large.removing).insert(*sha256);
+        self.large.close_container(sha256);
+        let result = work();
+        if is_first {
+            lock(&self.large.removing).remove(sha256);
+        }
+        result
+    }
+
+    /// Hard-links a claimed container into the overlay directory, unless it has a link there.
     ///
     /// Fails with `ResourceBusy` if the file that really has the SHA-256 has replaced the
     /// container. The old container has no path then, and writes must wait until the readers close.
-    fn link_container_into_overlay(&self, s: &OverlayFile, sha256: &Sha256) -> VolumeResult<()> {
+    pub(super) fn link_container(&self, s: &Arc<OverlayFile>, sha256: &Sha256) -> VolumeResult<()> {
+        if if_present(fs::metadata(s.path()))?.is_some() {
+            return Ok(());
+        }
         let busy = || io::Error::from(ErrorKind::ResourceBusy);
         let container = self.dir().join(format!("chunks/containers/{sha256}.data"));
         if_present(fs::hard_link(container, s.path()))?.ok_or_else(busy)?;
@@ -127,6 +145,7 @@ impl Volume {
             fs::remove_file(s.path())?;
             return Err(busy().into());
         }
+        self.register_overlay(s);
         Ok(())
     }
 

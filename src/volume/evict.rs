@@ -158,8 +158,11 @@ impl Volume {
         self.large.close_container(&g.sha256);
         let chunks = self.chunks()?;
         match chunks.evict_matching(&g.sha256, &g.head, &mut |id| !evictable.contains(id)) {
-            Ok(_) | Err(ChunkError::NoSuchContainer(..)) => Ok(()),
-            Err(e) => Err(e.into()),
+            Ok(_) | Err(ChunkError::NoSuchContainer(..)) => {}
+            Err(e) => return Err(e.into()),
         }
+        // After a crash, a lent container may have shared the file.
+        chunks.restore_returned_containers();
+        Ok(())
     }
 }

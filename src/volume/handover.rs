@@ -140,6 +140,9 @@ impl Volume {
                 None if i.opens == 0 && i.passthrough.is_none() && is_stored()? => {
                     blob(id, s.len(), chunked)
                 }
+                None if s.loan().is_some() => {
+                    return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
+                }
                 None => HandoverContent::Overlay {
                     number: s.number,
                     derived: s.is_derived(),
@@ -241,12 +244,25 @@ impl Volume {
 
 impl VolumeWorker<'_> {
     fn freeze(&mut self, result_tx: &SyncSender<VolumeResult<()>>, frozen: &Receiver<()>) {
-        let done = self.commit_for_exit().and_then(|()| self.write_table());
+        let done = (self.commit_for_exit())
+            .and_then(|()| self.end_loans_of_open_files())
+            .and_then(|()| self.write_table());
         let stays = done.is_ok();
         if result_tx.try_send(done).is_ok() && stays {
             // Blocks until the `FrozenVolume` guard is dropped.
             let _thawed = frozen.recv();
         }
+    }
+
+    /// The next process would write to these files without releasing their chunks.
+    fn end_loans_of_open_files(&self) -> VolumeResult<()> {
+        let table = self.volume.lock();
+        let stays = |i: &&VolumeInode| i.opens > 0 || i.passthrough.is_some() || i.removed;
+        let files = table.inodes.values().filter(stays);
+        let files = files.filter_map(|i| i.data.overlay().filter(|it| it.loan().is_some()));
+        let files: Vec<_> = files.cloned().collect();
+        drop(table);
+        files.iter().try_for_each(|it| self.volume.thaw_overlay(it))
     }
 
     fn write_table(&self) -> VolumeResult<()> {

@@ -149,6 +149,9 @@ impl Volume {
 
     /// Copies or links replicated content into the local tree, where the content has no name yet.
     pub(crate) fn stage_local_file(&self, source: InodeContent) -> VolumeResult<StagedFile> {
+        if let Some(file) = source.overlay().filter(|it| it.loan().is_some()) {
+            self.thaw_overlay(file)?;
+        }
         (self.local).stage(source, &|content, at, len| self.read(content, at, len))
     }
 

@@ -7,12 +7,14 @@
 
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
 use super::append_hash::AppendHasher;
+use super::in_place::ContainerLoan;
 pub use super::write_detector::OverlayTimes;
 use super::write_detector::WriteDetector;
 use crate::base::descriptors::{PooledFile, open_with_eviction};
@@ -36,6 +38,8 @@ pub struct OverlayFile {
     /// Lock-free copy of `freeze_state`, for callers that must not block. Updated under the mutex.
     frozen: AtomicBool,
     freeze_state: Mutex<FreezeState>,
+    /// Set while the file is also a container; see [`super::in_place`].
+    loan: Mutex<Option<Arc<ContainerLoan>>>,
     /// The file started as a copy of chunked content, so the store has most of the chunks.
     derived: AtomicBool,
     /// The file was thawed, and the journal must reference the file again.
@@ -112,6 +116,7 @@ impl OverlayFile {
             reserved_end: AtomicU64::new(0),
             frozen: AtomicBool::new(state != FreezeState::Writable),
             freeze_state: Mutex::new(state),
+            loan: Mutex::default(),
             derived: AtomicBool::new(false),
             needs_journal_entry: AtomicBool::new(false),
             prehash: Mutex::default(),
@@ -137,6 +142,33 @@ impl OverlayFile {
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.frozen.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the file is frozen or has a loan. Only a thaw lets all of it change then.
+    #[must_use]
+    pub fn needs_thaw(&self) -> bool {
+        self.is_frozen() || self.loan().is_some()
+    }
+
+    /// Returns whether a range may be written.
+    #[must_use]
+    pub fn allows_write(&self, range: &Range<u64>) -> bool {
+        !self.is_frozen() && self.loan().is_none_or(|it| it.allows(range))
+    }
+
+    pub(super) fn loan(&self) -> Option<Arc<ContainerLoan>> {
+        lock(&self.loan).clone()
+    }
+
+    pub(super) fn set_loan(&self, loan: Option<Arc<ContainerLoan>>) {
+        *lock(&self.loan) = loan;
+    }
+
+    /// Durably writes bytes that the file had before its disk damaged them.
+    pub(super) fn repair(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        let file = open_with_eviction(|| File::options().write(true).open(self.path()))?;
+        file.write_all_at(bytes, at)?;
+        file.sync_data()
     }
 
     /// Locks the freeze state. May block, so the caller must not hold the table lock.
@@ -326,10 +358,10 @@ impl OverlayFile {
     /// Returns the descriptor for writing, opened on demand.
     ///
     /// # Errors
-    /// Fails if the file is frozen, or on an I/O error.
+    /// Fails if the file needs a thaw, or on an I/O error.
     pub fn writer(&self) -> io::Result<Arc<File>> {
         self.appends.discard();
-        self.open_writer()
+        self.open_writer(&(0..u64::MAX))
     }
 
     /// Writes as much as possible, and returns how much. The caller must hold the table lock.
@@ -337,7 +369,7 @@ impl OverlayFile {
     /// # Errors
     /// Fails if nothing was written.
     pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<u32> {
-        let (file, mut done) = (self.open_writer()?, 0);
+        let (file, mut done) = (self.open_writer(&(at..at + bytes.len() as u64))?, 0);
         while let Some(rest) = bytes.get(done..)
             && !rest.is_empty()
         {
@@ -352,8 +384,8 @@ impl OverlayFile {
         u32::try_from(done).map_err(io::Error::other)
     }
 
-    fn open_writer(&self) -> io::Result<Arc<File>> {
-        if self.is_frozen() {
+    fn open_writer(&self, range: &Range<u64>) -> io::Result<Arc<File>> {
+        if !self.allows_write(range) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
         self.writer.get()

@@ -128,8 +128,8 @@ impl Volume {
             s.detector.add_writer();
             return Ok(());
         }
-        // A frozen file may also be a container, and must not be bound for writing.
-        if s.is_frozen() {
+        // Such a file may also be a container, and must not be bound for writing.
+        if s.needs_thaw() {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         }
         s.detector.start(&*s.file()?)?;

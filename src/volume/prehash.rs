@@ -17,6 +17,7 @@
 //! Invariant: at most one prehash thread runs per volume, and the thread ends before the volume
 //! stops.
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,8 +83,8 @@ enum PrehashTask {
     Commit(InodeNumber, Arc<OverlayFile>, u64),
     /// Passed-through files to compare with their commits.
     Compare(Vec<InodeNumber>),
-    /// Hash what a program has written so far.
-    Follow(Arc<OverlayFile>),
+    /// Hash what a program has written so far. The flag is set if the file may yet become local.
+    Follow((Arc<OverlayFile>, bool)),
     /// Convert an idle overlay file to a container.
     Container(InodeNumber),
     /// Remove chunks from packs that containers also hold.
@@ -121,7 +122,7 @@ impl PrehashThread {
                     PrehashTask::Compare(inos) => {
                         volume.compare_with_commits(&inos, &should_continue);
                     }
-                    PrehashTask::Follow(s) => follow_writer(&s, &should_continue),
+                    PrehashTask::Follow(task) => follow_writer(&volume, task, &should_continue),
                     PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
                     PrehashTask::Packs => volume.reclaim_or_warn(),
                 }
@@ -141,7 +142,11 @@ impl PrehashThread {
     }
 }
 
-fn follow_writer(s: &OverlayFile, should_continue: &dyn Fn() -> bool) {
+fn follow_writer(
+    volume: &Volume,
+    (s, may_stay_local): (Arc<OverlayFile>, bool),
+    should_continue: &dyn Fn() -> bool,
+) {
     let (began, mut idle_polls) = (Instant::now(), 0);
     while idle_polls < FOLLOW_POLLS && began.elapsed() < FOLLOW_FOR && should_continue() {
         if !s.appends.is_behind() {
@@ -150,7 +155,14 @@ fn follow_writer(s: &OverlayFile, should_continue: &dyn Fn() -> bool) {
             continue;
         }
         idle_polls = 0;
-        if let Err(error) = s.file().and_then(|file| s.appends.step(&file)) {
+        let step = |file: Arc<File>| {
+            s.appends.step(&file, &|hashed| {
+                if !may_stay_local {
+                    (volume.listener).began_large_file(volume.name(), file.clone(), hashed);
+                }
+            })
+        };
+        if let Err(error) = s.file().and_then(step) {
             tracing::debug!(%error, "cannot hash a file while it is written");
             return s.appends.discard();
         }
@@ -211,7 +223,7 @@ impl Volume {
     }
 
     /// Returns a file that is being written in order, and would become a container if it were closed.
-    fn find_file_to_follow(&self) -> Option<Arc<OverlayFile>> {
+    fn find_file_to_follow(&self) -> Option<(Arc<OverlayFile>, bool)> {
         let table = self.lock();
         let mut written = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
         written.find_map(|i| {
@@ -221,7 +233,7 @@ impl Volume {
                 .filter(|s| i.writers > 0 && s.appends.is_behind())?;
             let is_followed =
                 s.len() >= PREHASH_BYTES_MIN && self.qualifies_as_container(i.kind, &i.data);
-            is_followed.then(|| s.clone())
+            is_followed.then(|| (s.clone(), i.removed || table.waiting.contains(i.ino)))
         })
     }
 

@@ -62,7 +62,9 @@ impl Volume {
             bytes.ok_or_else(|| io::ErrorKind::NotFound.into())
         };
         let is_wanted = || should_continue() && overlay.write_count() == writes;
-        let patches = patch::find_patches(&content, &old, &read_old, &is_wanted)?;
+        let whole = || std::iter::once(0..len).collect();
+        let searched = overlay.loan().map_or_else(whole, |it| it.list_released());
+        let patches = patch::find_patches((&content, &searched), &old, &read_old, &is_wanted)?;
         let Some(patches) = patches.filter(|patches| !patches.is_empty()) else {
             return Ok(None);
         };

@@ -297,6 +297,7 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
         fs::remove_file(e?.path())?;
     }
     durable::sync_dir(&dir)?;
+    volume.restore_returned_containers();
     Ok(())
 }
 

@@ -172,6 +172,9 @@ pub(super) struct RemoveVolumeArgs {
     show: OutputArgs,
 }
 
+const OTHERS_MAY_KEEP: &str = "Another node keeps its copy if it uses the volume or has files that no other node has. \
+                               `cellfs status` there says so.";
+
 fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
     let call = |dry_run| {
         args.show.call(&RemoveVolumeCommand {
@@ -182,11 +185,12 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
     if args.dry_run || !args.yes {
         let plan = call(true)?;
         let nodes = match plan.nodes.is_empty() {
-            true => "the nodes that have kept it".to_owned(),
+            true => "this node".to_owned(),
             false => plan.nodes.join(", "),
         };
         let loss = format!(
-            "Removing volume {} deletes its files, its history and its ignored files from {nodes}. It takes {} here.",
+            "Removing volume {} deletes its files and its history from {nodes}, and its ignored files here. \
+             It takes {} here.\n{OTHERS_MAY_KEEP}",
             plan.name,
             format_bytes(plan.bytes)
         );
@@ -203,7 +207,7 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
     note_unconfirmed(&report.unconfirmed);
     args.show.print(&report, |it| {
         print_line(format!(
-            "Removed volume {}, which took {} here.",
+            "Removed volume {}, which took {} here.\n{OTHERS_MAY_KEEP}",
             it.name,
             format_bytes(it.bytes)
         ))

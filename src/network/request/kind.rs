@@ -86,6 +86,8 @@ pub enum RequestKind {
     ForwardOperation = byte(35),
     /// The state of a path, and the turn to judge it.
     Turn = byte(36),
+    /// Chunks of a file that is still being written.
+    EarlyChunks = byte(37),
 }
 
 /// How a single value travels back.

@@ -202,6 +202,13 @@ impl TransferCoordinator<'_> {
                     self.unkeep((volume.clone(), head));
                 }
             }
+            TransferMessage::ForgetVolume(volume) => {
+                self.queue.retain(|(_, name)| name.0 != volume);
+                let wanted = self.orders.wanted.keys().filter(|name| name.0 == volume);
+                for name in Vec::from_iter(wanted.cloned()) {
+                    self.unkeep(name);
+                }
+            }
             TransferMessage::Range(fetch) => self.fetch(fetch),
             TransferMessage::Loaded(name, loaded) => self.on_loaded(name, loaded),
             TransferMessage::Held(peer, files, Some(availability)) => {
@@ -670,6 +677,10 @@ fn load(
             // full copy.
             entry.defer_container = true;
             return Some((Arc::new(entry), missing));
+        }
+        // Without the early chunks, the download is only longer.
+        if shared.adopt_early_file(&chunks, &entry).unwrap_or(false) {
+            return load(shared, name, keep, previous);
         }
         let created = chunks.create_container(entry.sha256, &entry.chunks);
         entry.in_container = created

@@ -333,7 +333,7 @@ pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
 }
 
 fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {
-    if !claim_container(chunks, entry)? {
+    if chunks.is_lent(&entry.sha256) || !claim_container(chunks, entry)? {
         return Ok(());
     }
     let count = u32::try_from(entry.chunks.len()).unwrap_or(0);

@@ -2,6 +2,7 @@
 //!
 //! The only timing assertions are generous deadlines.
 
+mod early_uploads;
 mod faults;
 mod forged;
 mod measure;
@@ -114,6 +115,7 @@ impl TestChunkServer {
         table.serve_streams(&self.transfers.shared, upload::serve_availability);
         table.serve_streams(self, Self::serve_chunk);
         table.serve_streams(self, Self::send_endlessly);
+        (self.transfers).serve_early_uploads(&mut table, Box::new(|it| *it == volume()));
         table
     }
 

@@ -54,6 +54,10 @@ impl VolumeCheckout {
         }
     }
 
+    pub(super) fn is_of(&self, volume: &Arc<Volume>) -> bool {
+        Arc::ptr_eq(&self.volume, volume)
+    }
+
     pub(super) fn describe_failures(&self) -> Option<String> {
         let (path, why) = self.failed.first_key_value()?;
         let more = match self.failed.len() - 1 {

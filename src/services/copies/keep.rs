@@ -160,6 +160,12 @@ impl KeepService {
         Ok(state)
     }
 
+    /// Returns whether this node wants every large file of a volume. Blocking.
+    pub(crate) fn keeps_all(&self, name: &VolumeName) -> bool {
+        let state = self.volumes.get(name).map(|it| self.keep_state(&it));
+        state.is_some_and(|it| it.is_ok_and(|it| lock(&it).wants_all()))
+    }
+
     pub(crate) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {
         let is_draining = self.roles.is_going();
         KeepBasis {

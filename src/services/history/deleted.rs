@@ -99,7 +99,7 @@ impl HistoryService {
     }
 
     /// Returns the large files that neither this node nor a connected one has, whatever the policy says
-    /// today. Returns none if the members are slow to answer.
+    /// today. Returns none if a member does not answer in time.
     fn find_unavailable(
         &self,
         volume: &Arc<Volume>,
@@ -127,7 +127,8 @@ impl HistoryService {
             .ask_members(volume, (&lacking, false), &members);
         let answers = Handle::current().block_on(async { timeout(ANSWER_PATIENCE, asking).await });
         let all = lacking.iter().zip(answers.unwrap_or_default());
-        all.filter(|it| !holdings::is_held(&it.1))
+        all.filter(|(_, answers)| answers.iter().all(|it| it.1.is_some()))
+            .filter(|(_, answers)| !holdings::is_held(answers))
             .filter_map(|it| it.0.head())
             .collect()
     }

@@ -79,12 +79,13 @@ fn compare_blocks(old: &[u8], new: &[u8], at: u64, patches: &mut Vec<BytePatch>)
 }
 
 /// Returns the patches that turn the chunks `old` into `file`, or `None` if the patches are not
-/// [small](are_small). `read_old` is called only for chunks that differ.
+/// [small](are_small). Compares only the chunks that overlap the sorted ranges `searched`.
+/// `read_old` is called only for chunks that differ.
 ///
 /// # Errors
 /// Fails on an I/O error, if the file is shorter than `old`, or if `should_continue` returns false.
 pub fn find_patches(
-    file: &File,
+    (file, searched): (&File, &[Range<u64>]),
     old: &[ChunkRef],
     read_old: &(dyn Fn(&ChunkRef) -> io::Result<Vec<u8>> + Sync),
     should_continue: &(dyn Fn() -> bool + Sync),
@@ -96,13 +97,17 @@ pub fn find_patches(
             if !should_continue() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            bytes.resize(chunk.len as usize, 0);
-            file.read_exact_at(&mut bytes, at)?;
-            if ChunkId::of(&bytes) != chunk.id {
-                let before = read_old(chunk)?;
-                compare_blocks(&before, &bytes, at, &mut lock(&patches));
+            let end = at + u64::from(chunk.len);
+            let next = searched.get(searched.partition_point(|it| it.end <= at));
+            if next.is_some_and(|it| it.start < end) {
+                bytes.resize(chunk.len as usize, 0);
+                file.read_exact_at(&mut bytes, at)?;
+                if ChunkId::of(&bytes) != chunk.id {
+                    let before = read_old(chunk)?;
+                    compare_blocks(&before, &bytes, at, &mut lock(&patches));
+                }
             }
-            at += u64::from(chunk.len);
+            at = end;
         }
         Ok(())
     };

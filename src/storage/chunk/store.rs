@@ -25,6 +25,7 @@
 mod container;
 mod disk;
 mod flush;
+mod loans;
 mod maintenance;
 mod mend;
 mod pack;
@@ -32,7 +33,7 @@ pub mod partial;
 mod read;
 mod salvage;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -110,6 +111,8 @@ struct ChunkTable {
     containers: BTreeMap<u32, ChunkContainer>,
     slots: HashMap<Sha256, u32>,
     next_slot: u32,
+    /// The slots of the containers that are or were [lent](loans).
+    lent: BTreeSet<u32>,
 }
 
 impl ChunkTable {
@@ -238,6 +241,7 @@ impl ChunkTable {
         let slot = self.next_slot;
         self.next_slot += 1;
         self.slots.insert(c.sha256, slot);
+        self.lent.extend(c.is_lent.then_some(slot));
         self.containers.insert(slot, c);
         slot
     }
@@ -310,7 +314,7 @@ impl ChunkStore {
             }
             read_table(dir, pack_bytes_max)
         };
-        Ok(Self {
+        let store = Self {
             dir: dir.to_owned(),
             partial: partial::PartialChunks::open(dir.join("partial")),
             table: Mutex::new(read().map_err(io_error("open the chunk store"))?),
@@ -318,7 +322,9 @@ impl ChunkStore {
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
             pack_bytes_max,
-        })
+        };
+        store.restore_returned_containers();
+        Ok(store)
     }
 
     /// Locks the table. Poisoning is ignored because every update step leaves the table consistent.

@@ -69,7 +69,7 @@ impl StagedFile {
             }
             (Blob { id: old, .. }, Blob { id: new, .. }) => old == new,
             (Overlay(_), Overlay(new)) if self.is_shared => {
-                !new.is_frozen() && new.metadata()?.ino() == self.file.metadata()?.ino()
+                !new.needs_thaw() && new.metadata()?.ino() == self.file.metadata()?.ino()
             }
             (Overlay(old), Overlay(new)) => {
                 Arc::ptr_eq(old, new)
@@ -122,7 +122,7 @@ impl LocalTree {
             InodeContent::Overlay(overlay) => {
                 let generation = overlay.prehash_generation();
                 // A frozen file is, or becomes, a container, which local writes must not change.
-                let is_shared = !overlay.is_frozen();
+                let is_shared = !overlay.needs_thaw();
                 if is_shared {
                     fs::hard_link(overlay.path(), &path).map_err(local_error)?;
                 }

@@ -179,6 +179,7 @@ impl PurgeEraser {
                 volume.chunks()?.compact(0)?;
             }
             // An interrupted download may hold a part of a purged chunk.
+            self.transfers.discard_early_files(volume.name());
             if volume.has_chunks() {
                 volume.chunks()?.partial.clear()?;
             }

@@ -15,25 +15,36 @@ use super::verify::VerifyingSource;
 use super::{LargeFileIndex, LargeFileIndexError, head_id};
 use crate::base::content::ContentReader;
 use crate::base::id::Oid;
-use crate::storage::chunk::Sha256;
-use crate::storage::chunk::manifest::{ManifestCursor, ManifestHead};
+use crate::storage::chunk::manifest::{ManifestCursor, ManifestHead, PositionedChunk};
+use crate::storage::chunk::{ChunkId, Sha256};
+use crate::volume::blobs::read_at;
 
-/// Reads a large file from its container.
+/// Reads a large file from its container. A writer can take the container's file over, so the reader goes
+/// on chunk by chunk once the container is gone.
 struct ContainerSource {
-    file: File,
-    len: u64,
+    sha256: Sha256,
+    number: u32,
+    file: Arc<File>,
+    chunks: ChunkedSource,
 }
 
 impl ContentReader for ContainerSource {
     fn len(&self) -> u64 {
-        self.len
+        self.chunks.len
     }
 
     fn read(&mut self, at: u64, max_bytes: usize) -> io::Result<Bytes> {
-        let mut piece = vec![0; max_bytes];
-        let n = self.file.read_at(&mut piece, at)?;
-        piece.truncate(n);
-        Ok(piece.into())
+        let store = &self.chunks.index.chunks;
+        let is_intact = || store.container_number(&self.sha256) == Some(self.number);
+        if is_intact() {
+            let mut piece = vec![0; max_bytes];
+            let n = self.file.read_at(&mut piece, at)?;
+            piece.truncate(n);
+            if is_intact() {
+                return Ok(piece.into());
+            }
+        }
+        self.chunks.read(at, max_bytes)
     }
 }
 
@@ -46,6 +57,8 @@ pub(crate) struct ChunkedSource {
     cursor: ManifestCursor,
     at: u64,
     chunk: Bytes,
+    /// The file of a former container, which may still have chunks that the store has evicted.
+    former_container: Option<Arc<File>>,
 }
 
 impl ChunkedSource {
@@ -57,7 +70,14 @@ impl ChunkedSource {
             cursor: ManifestCursor::new(head, 0),
             at: 0,
             chunk: Bytes::new(),
+            former_container: None,
         }
+    }
+
+    fn read_former_container(&self, place: &PositionedChunk) -> Option<Vec<u8>> {
+        let (file, len) = (self.former_container.as_ref()?, place.chunk.len.into());
+        let bytes = read_at(file, place.at, len).ok()?;
+        (ChunkId::of(&bytes) == place.chunk.id).then_some(bytes)
     }
 
     /// Returns the buffered bytes starting at file offset `at`.
@@ -82,7 +102,7 @@ impl ContentReader for ChunkedSource {
             let place = next.map_err(io::Error::other)?;
             let place = place.ok_or(io::ErrorKind::UnexpectedEof)?;
             let read = || index.chunks.read(&place.chunk.id).map_err(io::Error::other);
-            let bytes = match read()? {
+            let bytes = match read()?.or_else(|| self.read_former_container(&place)) {
                 Some(bytes) => bytes,
                 None => {
                     // The client waits for this chunk alone. Read-ahead fetches the next ones.
@@ -118,9 +138,20 @@ impl LargeFileIndex {
         let Some(head) = self.select_manifest(sha256)? else {
             return Ok(None);
         };
-        if let Some((file, true)) = self.chunks.container_matching(sha256, &head_id(&head))? {
-            let len = head.len;
-            let whole = Box::new(ContainerSource { file, len });
+        if let Some(number) = self.chunks.container_number(sha256)
+            && let Some((file, true)) = self.chunks.container_matching(sha256, &head_id(&head))?
+        {
+            let file = Arc::new(file);
+            let chunks = ChunkedSource {
+                former_container: Some(file.clone()),
+                ..ChunkedSource::new(self.clone(), &head)
+            };
+            let whole = Box::new(ContainerSource {
+                sha256: *sha256,
+                number,
+                file,
+                chunks,
+            });
             return Ok(Some(VerifyingSource::wrap_if_unverified(
                 self, &head, whole,
             )));

@@ -352,3 +352,21 @@ fn manifest_with_wrong_sha256_is_not_indexed() {
     assert_eq!(index.find(&claimed).unwrap(), LocalAvailability::Unknown);
     index.fetch_and_verify(&truth).unwrap();
 }
+
+#[test]
+fn a_download_outlives_its_container_even_if_a_writer_takes_the_file() {
+    for keeps_chunks in [true, false] {
+        let (_dir, index) = setup();
+        let bytes = fresh_noise(3 << 20);
+        let sha256 = upload(&index, &bytes);
+        let mut source = index.source(&sha256, false).unwrap().unwrap();
+        let path = (index.volume.dir()).join(format!("chunks/containers/{sha256}.data"));
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        index.chunks.evict(&sha256, &mut |_| keeps_chunks).unwrap();
+        if keeps_chunks {
+            file.write_all_at(b"later", 2 << 20).unwrap();
+        }
+        let piece = source.read(2 << 20, 5).unwrap();
+        assert!(!piece.is_empty() && bytes[2 << 20..].starts_with(&piece));
+    }
+}

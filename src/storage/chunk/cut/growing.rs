@@ -28,6 +28,11 @@ impl GrowingFileChunker {
         self.covered
     }
 
+    /// Returns the chunks up to the last certain boundary.
+    pub(crate) fn chunks(&self) -> &[ChunkRef] {
+        &self.chunks
+    }
+
     /// Takes note that the first `len` bytes of the file are final.
     pub(crate) fn advance(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut block = Vec::new();

@@ -75,6 +75,11 @@ pub(super) fn sidecar_path(dir: &Path, sha256: &Sha256) -> PathBuf {
     dir.join(format!("containers/{sha256}.pieces"))
 }
 
+/// Returns the path of the empty file that exists while a container is [lent](super::loans).
+pub(super) fn loan_path(dir: &Path, sha256: &Sha256) -> PathBuf {
+    dir.join(format!("containers/{sha256}.lent"))
+}
+
 /// The in-memory state of a container: 48 bytes per chunk.
 #[derive(Debug)]
 pub(super) struct ChunkContainer {
@@ -95,6 +100,8 @@ pub(super) struct ChunkContainer {
     pub(super) sync_failures: u32,
     /// Eviction is in progress. Chunks stored only in the container count as absent.
     pub(super) evicting: bool,
+    /// A program writes to the data file, so only the present chunks may be read.
+    pub(super) is_lent: bool,
     /// Id of the manifest head for the chunk list, computed lazily.
     pub(super) head: Option<Oid>,
 }
@@ -120,6 +127,7 @@ impl ChunkContainer {
             file: None,
             sync_failures: 0,
             evicting: false,
+            is_lent: false,
             head: None,
         }
     }
@@ -129,7 +137,7 @@ impl ChunkContainer {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.count as usize == self.chunks.len()
+        self.count as usize == self.chunks.len() && !self.is_lent
     }
 
     pub(super) fn has(&self, index: u32) -> bool {
@@ -288,6 +296,7 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
             disk::remove(&sidecar.with_extension("new"))?;
         }
         if !has("data") {
+            disk::remove(&loan_path(dir, &sha256))?;
             disk::remove(&sidecar)?;
             continue;
         }
@@ -315,6 +324,11 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
                 c.pending.push((n, false));
             }
         }
+        // A loan that has released no chunk has changed no byte.
+        if has("lent") && c.is_complete() {
+            disk::remove(&loan_path(dir, &sha256))?;
+        }
+        c.is_lent = has("lent") && !c.is_complete();
         out.push(c);
     }
     Ok(out)

@@ -6,7 +6,8 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
@@ -24,6 +25,25 @@ pub(super) fn create(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(true);
     options.open(path)
+}
+
+/// Creates a file without a name, on the file system of `dir`.
+pub(super) fn create_nameless(dir: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).custom_flags(libc::O_TMPFILE);
+    options.open(dir)
+}
+
+/// Gives a name to a file from [`create_nameless`].
+pub(super) fn link(file: &File, path: &Path) -> io::Result<()> {
+    // Linking the descriptor itself needs a capability.
+    let from = format!("/proc/self/fd/{}", file.as_raw_fd());
+    #[cfg(test)]
+    {
+        tape::note(ChunkDiskOp::Create(path.to_owned()))?;
+        tape::note(ChunkDiskOp::Write(path.to_owned(), 0, fs::read(&from)?))?;
+    }
+    rustix::fs::linkat(CWD, from, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(Into::into)
 }
 
 /// Opens an existing file for reading and writing.

@@ -166,8 +166,8 @@ impl ChunkStore {
 
     /// Durably creates an empty container, unless a container exists for `sha256`.
     ///
-    /// Returns `false` if the existing container has a different chunk list. The caller must then
-    /// store the chunks in packs.
+    /// Returns `false` if the existing container is lent or has a different chunk list. The caller
+    /// must then store the chunks in packs.
     ///
     /// # Errors
     /// Fails on I/O errors or if the chunk list is invalid.
@@ -176,9 +176,24 @@ impl ChunkStore {
         sha256: Sha256,
         chunks: &[ChunkRef],
     ) -> Result<bool, ChunkError> {
+        self.create_container_from(sha256, chunks, None)
+    }
+
+    /// Like [`Self::create_container`], but `begun` becomes the data file. It is a file from
+    /// [`Self::create_nameless_file`] without writers, and has the chunks with the given indexes.
+    /// Those are not verified, and need a flush like filled chunks.
+    ///
+    /// # Errors
+    /// See [`Self::create_container`].
+    pub fn create_container_from(
+        &self,
+        sha256: Sha256,
+        chunks: &[ChunkRef],
+        begun: Option<(File, &[u32])>,
+    ) -> Result<bool, ChunkError> {
         let _guard = self.lock_maintenance();
         if let Some((_, c)) = self.table().container_of(&sha256) {
-            return Ok(c.has_chunk_list(chunks));
+            return Ok(!c.is_lent && c.has_chunk_list(chunks));
         }
         let mut c = ChunkContainer::new(sha256, chunks);
         if !container::is_valid_chunk_list(chunks, c.len) {
@@ -190,9 +205,15 @@ impl ChunkStore {
         let done = disk::remove(&data).and_then(|()| {
             c.write_sidecar(&self.dir, false)?;
             c.publish_sidecar(&self.dir)?;
-            let file = disk::create(&data)?;
-            disk::set_len(&data, &file, c.len)?;
-            disk::sync(&data, &file)?;
+            if let Some((file, _)) = &begun {
+                // The marks follow a sync, which also covers the length.
+                disk::link(file, &data)?;
+                disk::set_len(&data, file, c.len)?;
+            } else {
+                let file = disk::create(&data)?;
+                disk::set_len(&data, &file, c.len)?;
+                disk::sync(&data, &file)?;
+            }
             disk::sync_dir(&self.dir.join("containers"))
         });
         if let Err(e) = done {
@@ -200,8 +221,24 @@ impl ChunkStore {
             let _cleanup = (disk::remove(&data), disk::remove(&sidecar));
             return Err(io_error("create a container")(e));
         }
-        self.table().add_container(c);
+        let (file, present) = begun.unzip();
+        c.file = file.map(Arc::new);
+        let mut t = self.table();
+        let slot = t.add_container(c);
+        for index in present.into_iter().flatten() {
+            if let Some(chunk) = chunks.get(*index as usize) {
+                t.mark_filled(slot, *index, chunk.id);
+            }
+        }
         Ok(true)
+    }
+
+    /// Creates a file that disappears with its descriptor, unless it becomes a container.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or if the file system has no such files.
+    pub fn create_nameless_file(&self) -> io::Result<File> {
+        disk::create_nameless(&self.dir.join("containers"))
     }
 
     /// Writes a chunk into a container. The chunk is readable immediately, but survives a restart
@@ -275,8 +312,8 @@ impl ChunkStore {
                 self.flush()?;
                 t = self.table();
             }
-            let c = t.containers.get_mut(&slot).filter(|c| !c.evicting);
-            let c = c.ok_or_else(absent)?;
+            let c = t.containers.get_mut(&slot);
+            let c = c.filter(|c| !c.evicting && !c.is_lent).ok_or_else(absent)?;
             let file = match &c.file {
                 Some(file) => file.clone(),
                 None => Arc::new(disk::open(&data).map_err(io_error("open a container"))?),
@@ -372,7 +409,12 @@ impl ChunkStore {
     fn complete_container(&self, path: &Path, slot: u32, sha256: &Sha256) -> io::Result<()> {
         disk::rename(path, &container::data_path(&self.dir, sha256))?;
         disk::sync_dir(&self.dir.join("containers"))?;
+        if self.is_lent(sha256) {
+            // A rename between two names of one file leaves both.
+            disk::remove(path)?;
+        }
         let mut t = self.table();
+        t.containers.entry(slot).and_modify(|c| c.is_lent = false);
         let Some(c) = t.containers.get(&slot) else {
             return Ok(());
         };

@@ -153,7 +153,7 @@ impl ChunkStore {
         Ok(moved)
     }
 
-    fn move_to_packs(
+    pub(super) fn move_to_packs(
         &self,
         guard: &MutexGuard<'_, ()>,
         ids: &[ChunkId],
@@ -188,6 +188,7 @@ impl ChunkStore {
     pub(super) fn remove_files(&self, sha256: &Sha256) -> io::Result<()> {
         disk::remove(&data_path(&self.dir, sha256))?;
         disk::sync_dir(&self.dir.join("containers"))?;
+        disk::remove(&container::loan_path(&self.dir, sha256))?;
         disk::remove(&sidecar_path(&self.dir, sha256))
     }
 

@@ -54,7 +54,10 @@ impl PartialChunks {
     /// Fails on an I/O error.
     pub fn save(&self, id: &ChunkId, bytes: &[u8]) -> io::Result<()> {
         let (name, mut names) = (id.to_string(), lock(&self.names));
-        fs::create_dir_all(&self.dir)?;
+        // Not the parents: they are missing only if the volume has been removed.
+        if !self.dir.is_dir() {
+            fs::create_dir(&self.dir)?;
+        }
         let mut options = File::options();
         options.write(true).create(true).truncate(false);
         let file = options.open(self.dir.join(&name))?;

@@ -62,6 +62,15 @@ impl ChunkStore {
         self.open_container(sha256, |c| c.head == Some(*head))
     }
 
+    /// Returns a number for the complete container of a file. No later container gets the number, so the
+    /// container's file has not changed while the number stays.
+    #[must_use]
+    pub fn container_number(&self, sha256: &Sha256) -> Option<u32> {
+        let t = self.table();
+        let (slot, c) = t.container_of(sha256)?;
+        (c.is_complete() && !c.evicting).then_some(slot)
+    }
+
     /// Returns the manifest head id of the container stored under `sha256`.
     #[must_use]
     pub fn container_head(&self, sha256: &Sha256) -> Option<Oid> {
@@ -73,7 +82,7 @@ impl ChunkStore {
     #[must_use]
     pub fn has_container(&self, sha256: &Sha256, chunks: &[ChunkRef]) -> bool {
         (self.table().container_of(sha256))
-            .is_some_and(|(_, c)| !c.evicting && c.has_chunk_list(chunks))
+            .is_some_and(|(_, c)| !c.evicting && !c.is_lent && c.has_chunk_list(chunks))
     }
 
     /// Computes and caches the manifest head id of a container. See [`manifest::head_id`].
@@ -101,6 +110,8 @@ impl ChunkStore {
         let file = File::open(container::data_path(&self.dir, sha256));
         let file = file.map_err(io_error("open a container"))?;
         let is_complete = c.is_complete();
+        // The lock tells `lend` of this reader. Where locks fail, nothing is lent.
+        let _is_locked = is_complete && file.try_lock_shared().is_ok();
         drop(t);
         if let Err(e) = disk::touch(&container::sidecar_path(&self.dir, sha256)) {
             tracing::debug!(%sha256, error = %e, "cannot update the last-use time of a container");

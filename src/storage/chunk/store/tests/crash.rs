@@ -218,12 +218,37 @@ fn run_workload(dir: &Path) -> (Vec<ChunkDiskOp>, Vec<(usize, DurableSet)>) {
     p.chunks.extend([26, 27]);
     p.files.insert(vec![26, 27]);
     say(&p);
+    // A writer borrows a container, overwrites a chunk, and gives the file back.
+    let (lent, _) = file_of(&[29, 30, 31]);
+    adopt(&c, &[29, 30, 31]);
+    p.chunks.extend([29, 30, 31]);
+    say(&p);
+    let (data, link) = (container::data_path(dir, &lent.sha256), dir.join("link"));
+    fs::hard_link(&data, &link).unwrap();
+    let file = disk::open(&link).unwrap();
+    assert!((c.lend(&lent.sha256, &manifest::head_id(&lent), &file)).unwrap());
+    c.release(&lent.sha256, &file, &[1]).unwrap();
+    disk::write(&data, &file, b"changed", lent.chunks[0].len.into()).unwrap();
+    fs::remove_file(link).unwrap();
+    c.restore_returned_containers();
+    p.files.insert(vec![29, 30, 31]);
+    say(&p);
+    // An early upload with a wrong last chunk becomes a container.
+    let (early, _) = file_of(&[32, 33]);
+    let file = c.create_nameless_file().unwrap();
+    file.write_all_at(&file_of(&[32, 0]).1, 0).unwrap();
+    assert!((c.create_container_from(early.sha256, &early.chunks, Some((file, &[0])))).unwrap());
+    c.fill(&early.sha256, 1, &chunk(33).1).unwrap();
+    c.flush().unwrap();
+    p.chunks.extend([32, 33]);
+    p.files.insert(vec![32, 33]);
+    say(&p);
     (tape::stop(), log)
 }
 
 fn check(dir: &Path, p: &DurableSet, what: &str) {
     let c = open(dir);
-    for n in 0..29 {
+    for n in 0..34 {
         let (id, bytes) = chunk(n);
         match c.read(&id) {
             Ok(Some(got)) => assert_eq!(got, bytes, "{what}: {n}"),
@@ -235,6 +260,8 @@ fn check(dir: &Path, p: &DurableSet, what: &str) {
         vec![20, 22, 23],
         vec![10, 24, 25],
         vec![26, 27],
+        vec![29, 30, 31],
+        vec![32, 33],
     ] {
         let (chunked_file, bytes) = file_of(&ns);
         // A lookup by SHA-256 alone could return the false container.
@@ -251,11 +278,11 @@ fn check(dir: &Path, p: &DurableSet, what: &str) {
         assert!(is_complete || !p.files.contains(&ns), "{what}: {ns:?}");
     }
     // Every chunk can be stored and read after recovery.
-    for n in 0..29 {
+    for n in 0..34 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();
     }
     c.flush().unwrap();
-    for n in 0..29 {
+    for n in 0..34 {
         assert_eq!(
             c.read(&chunk(n).0).unwrap(),
             Some(chunk(n).1),
