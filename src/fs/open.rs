@@ -181,7 +181,7 @@ impl VolumeFs {
             (InodeContent::Overlay(s), None)
                 if access.write
                     && !access.keeps_content
-                    && s.needs_thaw()
+                    && s.is_container()
                     && s.len() >= IN_PLACE_BYTES_MIN =>
             {
                 OpenStrategy::Cached

@@ -509,6 +509,7 @@ impl CommitListener for CommitForwarder {
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
         if let Some(services) = self.0.upgrade() {
             services.events.mark_volume(volume);
+            services.transfers.note_commit();
             services.replication.send(ReplicatorMessage::Committed(
                 volume.clone(),
                 head.clone(),

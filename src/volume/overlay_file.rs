@@ -150,6 +150,12 @@ impl OverlayFile {
         self.is_frozen() || self.loan().is_some()
     }
 
+    /// Returns whether the file is a container, or shares its bytes with a lent one.
+    #[must_use]
+    pub fn is_container(&self) -> bool {
+        self.container_id().is_some() || self.loan().is_some()
+    }
+
     /// Returns whether a range may be written.
     #[must_use]
     pub fn allows_write(&self, range: &Range<u64>) -> bool {

@@ -38,6 +38,8 @@ const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
 
 /// How long the thread follows a writer before it looks for other tasks.
 const FOLLOW_FOR: Duration = Duration::from_millis(200);
+/// No writer is followed this long after a commit, so that further edits have the processors.
+const QUIET_AFTER_COMMIT: Duration = Duration::from_millis(300);
 /// The thread stops following after so many polls without new bytes.
 const FOLLOW_POLLS: u32 = 8;
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -50,6 +52,8 @@ pub(super) struct PrehashThread {
     cancelled: Arc<AtomicBool>,
     /// Set before the thread wakes the worker, which may run before the thread has ended.
     is_done: Arc<AtomicBool>,
+    /// The time of the worker's last commit.
+    pub(super) committed_at: Option<Instant>,
 }
 
 impl PrehashThread {
@@ -98,7 +102,8 @@ impl PrehashThread {
         if self.is_running() {
             return;
         }
-        let Some(next) = volume.next_prehash_task() else {
+        let may_follow = (self.committed_at).is_none_or(|it| it.elapsed() >= QUIET_AFTER_COMMIT);
+        let Some(next) = volume.next_prehash_task(may_follow) else {
             return;
         };
         // Joins the previous thread, which has no work left.
@@ -207,7 +212,7 @@ impl Volume {
     }
 
     /// Picks the most urgent task.
-    fn next_prehash_task(&self) -> Option<PrehashTask> {
+    fn next_prehash_task(&self, may_follow: bool) -> Option<PrehashTask> {
         if let Some(task) = self.begin_next_prehash() {
             return Some(task);
         }
@@ -215,7 +220,7 @@ impl Volume {
         if !due.is_empty() {
             return Some(PrehashTask::Compare(due));
         }
-        if let Some(written) = self.find_file_to_follow() {
+        if may_follow && let Some(written) = self.find_file_to_follow() {
             return Some(PrehashTask::Follow(written));
         }
         let container = self.next_container_candidate().map(PrehashTask::Container);

@@ -283,6 +283,7 @@ impl VolumeWorker<'_> {
         volume.set_commit_error(None);
         self.last_checkpoint = None;
         let now = Instant::now();
+        self.prehash.committed_at = Some(now);
         let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
         self.committed_overlays
             .extend(from_overlay.map(|w| (now, w.ino)));

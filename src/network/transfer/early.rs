@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
@@ -81,10 +81,13 @@ struct EarlyFile {
     written: Mutex<(HashMap<u64, ChunkRef>, Instant)>,
 }
 
-/// The uploads that this node receives, by sender and number.
+/// The state of this node's early uploads, in both directions.
 #[derive(Default)]
 pub(super) struct EarlyFiles {
+    /// The uploads that this node receives, by sender and number.
     files: Mutex<HashMap<(NodeId, u64), Arc<EarlyFile>>>,
+    /// Counts this node's commits.
+    commits: AtomicU64,
     keeps_all: std::sync::OnceLock<KeepsAllFn>,
 }
 
@@ -99,6 +102,11 @@ impl TransferService {
         if let Err(error) = upload(&self.shared, volume, file, hashed).await {
             tracing::debug!(%error, "an early upload has ended");
         }
+    }
+
+    /// Ends the running uploads, which would slow down the edits that tend to follow a commit.
+    pub fn note_commit(&self) {
+        self.shared.early.commits.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds the handler of early uploads.
@@ -136,6 +144,8 @@ async fn upload(
     mut hashed: mpsc::Receiver<Vec<PositionedChunk>>,
 ) -> io::Result<()> {
     let peers = shared.peers.get().ok_or(io::ErrorKind::NotConnected)?;
+    let count_commits = || shared.early.commits.load(Ordering::Relaxed);
+    let commits = count_commits();
     let (storage, name) = (shared.storage.clone(), volume.clone());
     let store = spawn_blocking(move || storage.chunks(&name)).await?;
     let store = store.ok_or(io::ErrorKind::NotFound)?;
@@ -155,6 +165,9 @@ async fn upload(
         return Ok(());
     };
     let send_chunks = async |chunks: Vec<PositionedChunk>| {
+        if count_commits() != commits {
+            return Err(io::Error::other("the node has made a commit"));
+        }
         let (request, file) = (describe(&chunks), file.clone());
         let (at, len) = (request.at, request.len());
         let read = spawn_blocking(move || {

@@ -82,6 +82,17 @@ async fn a_copy_of_stored_content_is_not_uploaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_ends_the_upload() {
+    let (a, b) = connect_pair().await;
+    let bytes = noise(4, 1 << 20);
+    let mut uploading = std::pin::pin!(upload(&a, &bytes));
+    assert!(futures::poll!(&mut uploading).is_pending());
+    a.transfers.note_commit();
+    uploading.await;
+    assert_eq!(b.transfers.shared.received_bytes.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_requests_are_refused() {
     let (a, b) = connect_pair().await;
     let ask = async |name: &str, upload, at, chunks: &[([u8; 32], u32)], bytes: &[u8]| {

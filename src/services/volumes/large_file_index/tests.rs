@@ -361,7 +361,7 @@ fn a_download_outlives_its_container_even_if_a_writer_takes_the_file() {
         let sha256 = upload(&index, &bytes);
         let mut source = index.source(&sha256, false).unwrap().unwrap();
         let path = (index.volume.dir()).join(format!("chunks/containers/{sha256}.data"));
-        let file = std::fs::File::options().write(true).open(path).unwrap();
+        let file = File::options().write(true).open(path).unwrap();
         index.chunks.evict(&sha256, &mut |_| keeps_chunks).unwrap();
         if keeps_chunks {
             file.write_all_at(b"later", 2 << 20).unwrap();
