@@ -281,8 +281,8 @@ impl BenchFileSystem {
 
     fn bindfs(lab: &TestCluster, disk: &BenchDisk) -> Option<Self> {
         let there = Command::new("bindfs").arg("--version").output();
-        if !there.is_ok_and(|o| o.status.success()) {
-            println!("bindfs: not installed, left out");
+        if !there.is_ok_and(|o| o.status.success()) || !rustix::process::geteuid().is_root() {
+            println!("bindfs: left out; it must be installed, and needs root here");
             return None;
         }
         let (from, root) = (disk.sub("bound"), lab.mount_point("bindfs"));

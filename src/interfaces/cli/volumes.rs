@@ -190,7 +190,7 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
         };
         let loss = format!(
             "Removing volume {} deletes its files and its history from {nodes}, and its ignored files here. \
-             It takes {} here.\n{OTHERS_MAY_KEEP}",
+             It takes {} here. {OTHERS_MAY_KEEP}",
             plan.name,
             format_bytes(plan.bytes)
         );
@@ -207,7 +207,7 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
     note_unconfirmed(&report.unconfirmed);
     args.show.print(&report, |it| {
         print_line(format!(
-            "Removed volume {}, which took {} here.\n{OTHERS_MAY_KEEP}",
+            "Removed volume {}, which took {} here. {OTHERS_MAY_KEEP}",
             it.name,
             format_bytes(it.bytes)
         ))
