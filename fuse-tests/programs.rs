@@ -194,6 +194,33 @@ fn fsx_finds_nothing() {
     converge_and_fsck(nodes);
 }
 
+/// In block mode, `fsx` takes an existing file and keeps its length, so its writes begin in the container.
+#[needs::fuse]
+#[test]
+fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
+    const OPERATIONS: &str = "blockmode = true\n[weights]\ntruncate = 0\nfsync = 1\n";
+    let lab = long_running_cluster();
+    let nodes = lab.cell(2);
+    let (node, first) = (&nodes[0], fresh_noise(33 << 20));
+    node.write("huge", &first);
+    node.cli(&["sync"]);
+    let original = format!(".cellfs/at/{}/huge", node.cell().heads[0].id);
+    // While this descriptor is open, no other one is passed through.
+    let writer = fs::File::options().write(true).open(node.at("huge"));
+    let writer = writer.expect("opened");
+    let (config, seed) = (lab.path("fsx.toml"), read_seed("CELLFS_TEST_FSX_SEED"));
+    fs::write(&config, OPERATIONS).expect("written");
+    run(Command::new(tool("fsx"))
+        .args(["-q", "-N", "1000", "-S", &seed.to_string(), "-f"])
+        .args([config, "-P".into(), lab.path(""), node.at("huge")]));
+    drop(writer);
+    node.cli(&["sync"]);
+    wait_converged(&Vec::from_iter(&nodes), "cell", 2 * SOON);
+    assert!(fs::read(node.at(&original)).expect("read") == first);
+    run(Command::new("cmp").args(nodes.iter().map(|it| it.at("huge"))));
+    converge_and_fsck(nodes);
+}
+
 /// Kills a child process on drop.
 struct KillOnDrop(Child);
 

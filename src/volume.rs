@@ -42,6 +42,7 @@ pub mod changes;
 mod clients;
 mod commit;
 mod compare;
+mod container_check;
 mod containers;
 pub mod counters;
 pub mod derive;

@@ -28,7 +28,7 @@ use super::error::if_present;
 use super::inode::{InodeContent, InodeNumber};
 use super::large::read_manifest_node;
 use super::overlay_file::{FreezeState, OverlayFile};
-use super::{Volume, VolumeResult, prehash};
+use super::{Volume, VolumeResult, container_check, prehash};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::model::FileKind;
@@ -89,14 +89,19 @@ impl Volume {
         Ok(true)
     }
 
-    /// Makes a frozen overlay file writable again. If the file is a container, first moves the
-    /// chunks into packs. The caller must not hold the table lock.
+    /// Makes a frozen overlay file writable again. If the file is a container, first verifies it and
+    /// moves the chunks into packs. The caller must not hold the table lock.
     pub(crate) fn thaw_overlay(&self, s: &Arc<OverlayFile>) -> VolumeResult<()> {
         let freeze_state = s.lock_freeze_state();
-        self.end_loan(s)?;
+        // A crash can leave a lent container beside the container that its file has become.
+        if self.has_chunks() {
+            self.chunks()?.end_loans(&*s.file()?)?;
+        }
+        s.set_loan(None);
         if let FreezeState::Container(sha256, head) = *freeze_state {
             let chunks = self.chunks()?;
             self.link_container(s, &sha256)?;
+            container_check::verify(self, s, &head)?;
             let evict = || chunks.evict_matching(&sha256, &head, &mut |_| true);
             let moved = self.while_container_is_closed(&sha256, evict);
             let moved = match moved {

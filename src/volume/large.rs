@@ -526,9 +526,6 @@ impl Volume {
         });
         failed.map_or(Ok(()), Err)?;
         let chunked_file = chunked_file?;
-        if self.repair_lost_chunks(s, &chunked_file.chunks) {
-            return self.store_chunks(s, should_continue);
-        }
         chunks.flush()?;
         Ok(chunked_file)
     }

@@ -168,7 +168,6 @@ fn damage_in_the_container_reaches_no_new_version() {
     file.damage(2_000_010);
     file.damage(4_000_000);
     file.write(2_000_000, b"change");
-    assert!(file.is_in_first_container());
     file.commit();
     file.check("repaired");
     assert_eq!(file.volume.warnings().lines(), [""; 0]);
@@ -177,21 +176,23 @@ fn damage_in_the_container_reaches_no_new_version() {
 }
 
 #[test]
-fn damage_without_another_copy_is_reported() {
-    let mut file = ContainedFile::new(5);
-    file.restart();
-    file.damage(4_000_000);
-    let (folder, ino) = (fs(&file.volume), walk(&fs(&file.volume), "big"));
-    assert!(folder.write(ino, 3_999_999, b"x").is_err());
-    file.volume.stop().unwrap();
-
-    let mut file = ContainedFile::new(5);
-    file.restart();
-    file.damage(4_000_000);
-    file.write(0, b"change");
-    file.commit();
-    assert!(file.volume.warnings().has("damaged edit"));
-    file.volume.stop().unwrap();
+fn damage_without_another_copy_refuses_every_write() {
+    // The first two are in place, and the third makes the file longer.
+    for at in [0, 3_999_999, IN_PLACE_BYTES_MIN + 99_999] {
+        for has_reader in [false, true] {
+            let mut file = ContainedFile::new(5);
+            file.restart();
+            file.damage(4_000_000);
+            let (folder, ino) = (fs(&file.volume), walk(&fs(&file.volume), "big"));
+            let _reader = has_reader.then(|| try_passthrough(&folder, ino, false).unwrap());
+            for _attempt in 0..2 {
+                assert!(folder.write(ino, at, b"change").is_err(), "{at}");
+            }
+            file.volume.flush_all().unwrap();
+            assert_eq!(head(&file.volume, "big"), file.versions[0].0);
+            file.volume.stop().unwrap();
+        }
+    }
 }
 
 #[test]
