@@ -15,6 +15,8 @@ mod start;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use tokio_util::sync::CancellationToken;
+
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::control::failure::{CommandError, CommandResult};
@@ -31,6 +33,8 @@ pub(crate) struct NodeInner {
     inherited: Mutex<restart::InheritedMounts>,
     /// The prepared restart, if any.
     pending_restart: Mutex<Option<restart::PendingRestart>>,
+    /// Cancelled once the start has succeeded.
+    startup: CancellationToken,
 }
 
 impl std::ops::Deref for NodeInner {

@@ -4,11 +4,16 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 
 use super::failure::CommandError;
 use crate::base::durable;
+
+/// A shared lock that lasts longer is another program's.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exclusive ownership of a state directory. Released on drop or process exit, so no stale lock
 /// remains.
@@ -72,13 +77,9 @@ impl StateLock {
             .mode(0o600)
             .open(dir.join("lock"))
             .map_err(io)?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                let (dir, pid) = (dir.to_owned(), read_pid(&mut file));
-                return Err(StateLockError::InUse { dir, pid });
-            }
-            Err(e) => return Err(io(e.into())),
+        if !lock_exclusively(&file).map_err(|it| io(it.into()))? {
+            let (dir, pid) = (dir.to_owned(), read_pid(&mut file));
+            return Err(StateLockError::InUse { dir, pid });
         }
         // Emptying the file first would free its block, which a full disk may not give back.
         let line = format!("{}\n", std::process::id());
@@ -96,13 +97,35 @@ impl StateLock {
         &self.dir
     }
 
+    /// Returns whether a process holds the lock. It may not have written its id yet.
+    #[must_use]
+    pub fn is_held(dir: &Path) -> bool {
+        File::open(dir.join("lock")).is_ok_and(|it| has_owner(&it))
+    }
+
     /// Returns the id of the process holding the lock, if any.
     #[must_use]
     pub fn holder(dir: &Path) -> Option<u32> {
-        let mut file = File::open(dir.join("lock")).ok()?;
-        match flock(&file, FlockOperation::NonBlockingLockShared) {
-            Err(rustix::io::Errno::WOULDBLOCK) => read_pid(&mut file),
-            _ => None,
+        read_pid(&mut File::open(dir.join("lock")).ok().filter(has_owner)?)
+    }
+}
+
+/// Takes a shared lock for a moment, which only an owner prevents.
+fn has_owner(file: &File) -> bool {
+    let probe = flock(file, FlockOperation::NonBlockingLockShared);
+    probe.and_then(|()| flock(file, FlockOperation::Unlock)) == Err(Errno::WOULDBLOCK)
+}
+
+/// Returns false if the lock has an owner. Waits for the processes that only ask whether it has one.
+fn lock_exclusively(file: &File) -> Result<bool, Errno> {
+    let began = Instant::now();
+    loop {
+        match flock(file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) if has_owner(file) || began.elapsed() > PROBE_TIMEOUT => {
+                return Ok(false);
+            }
+            Err(Errno::WOULDBLOCK) => std::thread::sleep(Duration::from_millis(1)),
+            done => return done.map(|()| true),
         }
     }
 }
@@ -117,6 +140,19 @@ fn read_pid(file: &mut File) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_question_for_the_holder_keeps_nobody_out() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let probe = File::create(dir.path().join("lock")).expect("made");
+        flock(&probe, FlockOperation::LockShared).expect("locked");
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(100));
+            drop(probe);
+        });
+        let _lock = StateLock::acquire(dir.path()).expect("free");
+        assert!(StateLock::is_held(dir.path()));
+    }
 
     #[test]
     fn lock_is_exclusive_and_released_on_drop() {

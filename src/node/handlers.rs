@@ -11,7 +11,7 @@ use tokio_rustls::server::StartHandshake;
 use super::NodeInner;
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
-use crate::control::failure::CommandResult;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadyInfo;
 use crate::control::table::CommandTable;
 use crate::interfaces::http::{BulkConnectionHandler, NodeEndpoints};
@@ -42,6 +42,9 @@ impl NodeInner {
     }
 
     async fn attach(self: Arc<Self>, command: AttachCommand) -> CommandResult<ReadyInfo> {
+        // The start would fail, and end the node, if this command took its folder first.
+        let started = self.stop.run_until_cancelled(self.startup.cancelled());
+        (started.await).ok_or_else(|| CommandError::failed("the node is shutting down"))?;
         let volume = command.volume.unwrap_or_else(|| self.volumes.default_id());
         let (dir, name) = (command.dir.clone(), volume.clone());
         let mut options = command.options;

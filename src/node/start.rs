@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
 use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
@@ -114,6 +115,7 @@ async fn serve(
         folders,
         inherited: Mutex::new(inherited.mounts),
         pending_restart: Mutex::default(),
+        startup: CancellationToken::new(),
     });
     let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
@@ -123,6 +125,7 @@ async fn serve(
     let signals = ShutdownSignals::catch()?;
     let result = match start_services(&node, lock, (port, ssh), origin, readiness).await {
         Ok(()) => {
+            node.startup.cancel();
             signals.wait(&node).await;
             restart_if_requested(&node, &peers).await
         }
@@ -406,7 +409,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
             }
         }
         n.retention.presence.save_retention_ledger();
-n.retention.clocks.save_times(true);
+        n.retention.clocks.save_times(true);
         Ok(())
     });
     if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {

@@ -32,7 +32,7 @@ pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
 
 fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
     let began = Instant::now();
-    let has_ended = || began.elapsed() > RELOCK_TIMEOUT && StateLock::holder(state).is_none();
+    let has_ended = || began.elapsed() > RELOCK_TIMEOUT && !StateLock::is_held(state);
     let what = "the node ended, and the new one did not come up";
     let mut failure = CommandError::new(CommandExitCode::Unreachable, what).hint(log_hint(state));
     while began.elapsed() < START_TIMEOUT {

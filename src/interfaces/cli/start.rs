@@ -168,7 +168,7 @@ fn start(
 /// Connects to the node that holds the state directory, once that node has started.
 fn wait_for_node(state: &Path) -> Option<ControlClient> {
     let began = Instant::now();
-    while StateLock::holder(state).is_some() && began.elapsed() < RIVAL_START_TIMEOUT {
+    while StateLock::is_held(state) && began.elapsed() < RIVAL_START_TIMEOUT {
         match ControlClient::try_connect(state).ok()? {
             Some(client) => return Some(client),
             None => std::thread::sleep(Duration::from_millis(20)),
