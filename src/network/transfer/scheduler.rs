@@ -589,6 +589,13 @@ impl ChunkScheduler {
         })
     }
 
+    /// Returns why nothing of a file is requested, whether or not a reader still waits for it.
+    #[must_use]
+    pub(crate) fn explain_stall(&self, file: DownloadId, now: u64) -> Option<StallReason> {
+        let idle = self.files.get(&file).filter(|it| it.requested.is_empty())?;
+        self.stall_reason(idle, now)
+    }
+
     /// Returns statistics for the connected peers.
     #[must_use]
     pub(crate) fn peer_stats(&self) -> Vec<PeerDownloadStats> {

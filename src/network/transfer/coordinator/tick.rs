@@ -84,9 +84,11 @@ impl TransferCoordinator<'_> {
             for reader in &read.readers {
                 self.dispatch(SchedulerInput::CancelReader(*reader));
             }
-            let progress = self.scheduler.progress(read.file, self.now());
-            let why = progress.and_then(|it| it.stuck).map(describe_stall);
-            refuse(&read.fetch, why.unwrap_or("the download timed out"));
+            let why = self.scheduler.explain_stall(read.file, self.now());
+            refuse(
+                &read.fetch,
+                why.map_or("the download timed out", describe_stall),
+            );
         }
     }
 

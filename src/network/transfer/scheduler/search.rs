@@ -183,7 +183,7 @@ mod tests {
             },
             0,
         );
-        let reason = |it: &ChunkScheduler| it.stall_reason(&it.files[&file], 10);
+        let reason = |it: &ChunkScheduler| it.explain_stall(file, 10);
         assert_eq!(reason(&scheduler), Some(StallReason::Unanswered));
         let held = ChunkAvailability::Nothing;
         scheduler.handle(SchedulerInput::Availability { peer, file, held }, 5);
