@@ -351,16 +351,15 @@ fn recovery_restores_writes_up_to_the_crash() {
         f.fsync(big).unwrap();
         tree_contents(&f)
     };
-    // Copy the running volume to simulate a crash. Objects are copied after the journal that
-    // references the objects. The overlay goes first, because a commit may empty the overlay.
+    // Copy the running volume to simulate a crash.
     let copy = tempfile::tempdir().unwrap();
     std::fs::create_dir(copy.path().join("v")).unwrap();
-    let ok = Command::new("cp")
-        .arg("-a")
+    let mut cp = Command::new("cp");
+    cp.arg("-a")
         .args(["overlay", "journal", "git"].map(|part| dir.path().join(part)))
-        .arg(copy.path().join("v"))
-        .status();
-    assert!(ok.unwrap().success());
+        .arg(copy.path().join("v"));
+    let copied = v.while_quiescent(move || cp.status());
+    assert!(copied.unwrap().unwrap().success());
     let again = volume(&copy.path().join("v"), 1);
     let after = tree_contents(&fs(&again));
     let strip =

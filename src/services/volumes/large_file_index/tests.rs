@@ -85,8 +85,9 @@ fn uploads(index: &LargeFileIndex) -> usize {
 /// Simulates a crash by opening a copy of the volume's directory.
 fn crash(index: &LargeFileIndex, to: &Path) -> Arc<LargeFileIndex> {
     let mut cp = Command::new("cp");
-    let copied = cp.arg("-a").args([index.volume.dir(), to]).status();
-    assert!(copied.unwrap().success());
+    cp.arg("-a").args([index.volume.dir(), to]);
+    let copied = index.volume.while_quiescent(move || cp.status());
+    assert!(copied.unwrap().unwrap().success());
     index.volume.stop().unwrap();
     open(to)
 }
