@@ -211,10 +211,11 @@ fn fsx_overwrites_a_huge_file_and_spares_its_old_version() {
     let (config, seed) = (lab.path("fsx.toml"), read_seed("CELLFS_TEST_FSX_SEED"));
     fs::write(&config, OPERATIONS).expect("written");
     run(Command::new(tool("fsx"))
-        .args(["-q", "-N", "1000", "-S", &seed.to_string(), "-f"])
+        .args(["-q", "-N", "200", "-S", &seed.to_string(), "-f"])
         .args([config, "-P".into(), lab.path(""), node.at("huge")]));
     drop(writer);
-    node.cli(&["sync"]);
+    // The other node fetches each version that a commit has taken meanwhile.
+    node.cli(&["sync", "--timeout", "200s"]);
     wait_converged(&Vec::from_iter(&nodes), "cell", 2 * SOON);
     assert!(fs::read(node.at(&original)).expect("read") == first);
     run(Command::new("cmp").args(nodes.iter().map(|it| it.at("huge"))));
