@@ -5,7 +5,7 @@
 //!
 //! Invariants: while an overlay file has a loan, only released chunks change, the length stays, and no
 //! program writes by passthrough. Any other change thaws the file first, which ends the loan. Only a
-//! [verified](super::container_check) container is lent. Threads: any that may block. A loan changes only
+//! container that `container_check.rs` has verified is lent. Threads: any that may block. A loan changes only
 //! under the freeze lock of its file.
 
 use std::collections::BTreeSet;
