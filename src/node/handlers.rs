@@ -44,7 +44,10 @@ impl NodeInner {
     async fn attach(self: Arc<Self>, command: AttachCommand) -> CommandResult<ReadyInfo> {
         // The start would fail, and end the node, if this command took its folder first.
         let started = self.stop.run_until_cancelled(self.startup.cancelled());
-        (started.await).ok_or_else(|| CommandError::failed("the node is shutting down"))?;
+        if started.await.is_none() {
+            let failure = CommandError::failed("the node is shutting down");
+            return Err(failure.hint("run the command again; it then starts a new node"));
+        }
         let volume = command.volume.unwrap_or_else(|| self.volumes.default_id());
         let (dir, name) = (command.dir.clone(), volume.clone());
         let mut options = command.options;
