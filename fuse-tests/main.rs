@@ -39,6 +39,7 @@ mod mirrors;
 mod monitoring;
 mod mounts;
 mod operations;
+mod ordered;
 mod ordinary_user;
 mod passthrough;
 mod posix;

@@ -326,3 +326,17 @@ fn a_chain_with_two_forwarding_members_breaks_no_property() {
         );
     }
 }
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn an_ordered_directory_works_with_retention_purges_and_copies() {
+    const STEPS: &str = "join n2 share; join n3 none; settle; replicas n1 2; order n1 a on; write-voted n1 a/1;
+        write n2 a/1 small; put n3 a/2 large 1; batch n2 a/1 b/1 small; delete n3 a/2; settle; purge n1 a/2 whole;
+        settle; policy n2 second+history; gc n1; gc n2; write-voted n3 a/2; voters n2 self; write n1 a/1 large;
+        replicas n1 1; settle; leave n2; write n3 a/1 small; order n1 a off; write n1 a/2 small";
+    let steps = parse_steps(STEPS).expect("valid steps");
+    let report = run_sequence("the ordered directory", &steps, None).expect("no violation");
+    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
+    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+}

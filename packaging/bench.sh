@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies] [wan] [ssh] [cell] [scale]
+#                      [gossip] [copies] [wan] [ssh] [cell] [scale] [ordered]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -12,6 +12,7 @@
 # reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
 # scale   Times edits in wide directories and beside a large copy, and HTTP writes beside etcd, and
 #         measures the memory for many files. Needs root, and takes 20 minutes.
+# ordered Times compare-and-swap beside etcd, locks, and SQLite in an ordered directory. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
 # mount   Compares file system workloads on cellfs, ext4 and bindfs. Run by an ordinary user, it measures
@@ -110,6 +111,13 @@ if wanted scale; then
     get_conda_rivals
     machine
     benches/bench-scale.py "$target/release/cellfs" --beside "$CELLFS_BENCH_BESIDE" --etcd "$(command -v etcd)"
+fi
+
+if wanted ordered; then
+    cargo build --release --locked --quiet
+    get_conda_rivals
+    machine
+    benches/bench-ordered.py "$target/release/cellfs" --etcd "$(command -v etcd)"
 fi
 
 if wanted reader; then

@@ -32,6 +32,7 @@ mod link;
 mod local_files;
 mod local_names;
 mod local_save;
+mod locks;
 mod names;
 mod open;
 mod patches;
@@ -48,6 +49,7 @@ mod xattr;
 pub use dir::ReaddirEntry;
 pub use errno::errno;
 pub use holes::SeekTarget;
+pub use locks::{LockAttempt, LockProgress};
 pub use names::RenameMode;
 pub use open::{OpenAccess, OpenMode};
 pub use snapshot_dir::history_tip;
@@ -89,6 +91,8 @@ pub struct InodeStat {
     pub uid: u32,
     /// Group.
     pub gid: u32,
+    /// Whether the inode is in an ordered directory, where the kernel must cache nothing.
+    pub is_ordered: bool,
 }
 
 impl InodeStat {
@@ -104,6 +108,7 @@ impl InodeStat {
             nlink: 1,
             uid: attr.uid.unwrap_or(owner.uid),
             gid: attr.gid.unwrap_or(owner.gid),
+            is_ordered: false,
         }
     }
 
@@ -214,6 +219,7 @@ impl VolumeFs {
         InodeStat {
             size: holds.reported_size(self.mount, i.ino, i.data.len()),
             blocks: holes::blocks(&i.data),
+            is_ordered: i.lease.is_some(),
             nlink,
             ..InodeStat::new(i.ino, i.kind, i.attr, self.owner)
         }

@@ -6,6 +6,7 @@
 pub mod cut_point;
 pub mod evidence;
 pub mod history;
+pub mod lease;
 pub mod lifetime;
 pub mod merge;
 pub mod merge_drivers;

@@ -19,6 +19,7 @@ pub mod members;
 pub mod messages;
 pub mod mirrors;
 pub mod objects;
+pub mod ordering;
 pub mod replication;
 pub mod retention;
 pub(crate) mod roles;

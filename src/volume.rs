@@ -23,6 +23,7 @@ use crate::base::commit_time::CommitTimes;
 use crate::base::durable;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::{lock, read_lock, write_lock};
+use crate::model::lease::LeaseRefusal;
 use crate::model::record::RecordStore;
 use crate::model::record::cache::TrieCache;
 use crate::model::record::change::RecordChange;
@@ -45,6 +46,7 @@ mod compare;
 mod container_check;
 mod containers;
 pub mod counters;
+pub mod databases;
 pub mod derive;
 mod disk_full;
 pub mod error;
@@ -65,9 +67,11 @@ pub mod large;
 pub mod large_file_list;
 mod level_wait;
 pub mod local;
+pub mod locks;
 pub mod name_change;
 mod names;
 pub mod offline;
+pub mod ordered;
 pub mod overlay_file;
 mod passthrough;
 pub mod paths;
@@ -150,6 +154,11 @@ pub trait CommitListener: Send + Sync {
     /// the new objects.
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>);
 
+    /// Called when the voters have accepted a local commit. The view may have other heads beside it.
+    fn accepted(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
+        self.committed(volume, head, pack);
+    }
+
     /// Called when heads of other nodes have changed the view.
     fn admitted(&self, _volume: &VolumeName) {}
 
@@ -219,6 +228,9 @@ pub struct Volume {
     pushes: PushReceiver,
     local: local::LocalTree,
     ref_files: Arc<RefFiles>,
+    leases: Arc<ordered::board::LeaseBoard>,
+    /// The latest proposal of each other node that this node has stored as a voter.
+    proposals_of_others: Mutex<BTreeMap<NodeId, Oid>>,
     work: SyncSender<WorkerRequest>,
     /// Set while a wake-up is in the worker's queue.
     woken: AtomicBool,
@@ -281,6 +293,7 @@ impl Volume {
         let random = getrandom::u64().map_err(|e| std::io::Error::other(e.to_string()))?;
         let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;
         let table = InodeTable::new(view, BranchCounters::begin(random));
+        let leases = table.ordered.board.clone();
         let (journal, table) = (Arc::new(journal), Arc::new(Mutex::new(table)));
 
         let store = VolumeStore::new(
@@ -317,6 +330,8 @@ impl Volume {
             pushes,
             local: local::LocalTree::open(dir.join("local"), start == VolumeStart::TakeOver)?,
             ref_files,
+            leases,
+            proposals_of_others: Mutex::default(),
             blobs: blobs::BlobCache::new(&dir.join("cache"))?,
             large: large::LargeFileState::new(large_above),
             retained: retained::RetainedFileLog::open(dir.join("away"))?,
@@ -422,6 +437,12 @@ impl Volume {
         &self.local
     }
 
+    /// Returns the ordered directories.
+    #[must_use]
+    pub fn ordered(&self) -> ordered::OrderedVolume<'_> {
+        ordered::OrderedVolume(self)
+    }
+
     /// Returns the warnings for `cellfs status`.
     #[must_use]
     pub fn warnings(&self) -> &VolumeWarnings {
@@ -466,9 +487,22 @@ impl Volume {
         let changes: Vec<_> = changes.collect();
         self.journal_derived_blobs(table, &changes)?;
         patches.extend(Self::unbind_deleted(table, &changes));
+        let lease = table.lease_of_files(patches.iter().filter_map(JournalPatch::id));
+        if let Some(lease) = lease {
+            // The directory became ordered after the request had been let in.
+            if self.leases.inspect(lease, |it, _| it.uses) == Some(0) {
+                return Err(
+                    LeaseRefusal::Unavailable("its ordering has just begun".to_owned()).into(),
+                );
+            }
+            patches.push(JournalPatch::Ordered {
+                lease,
+                branch: table.counters.ordered.branch,
+            });
+        }
         let n = self.journal.append(&JournalEntry::Op(patches))?;
         table.mark_recorded(&submodules);
-        table.queue_changes(n, changes);
+        table.queue_changes(n, lease, changes);
         Ok(n)
     }
 
@@ -544,6 +578,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
+        databases::await_transactions(self);
         self.run_on_worker(|worker| worker.commit(true).and_then(|()| worker.flush_held()))?
     }
 
@@ -562,10 +597,10 @@ impl Volume {
         done
     }
 
-    /// Returns the current view.
+    /// Returns the current view, without the commits that wait for the voters.
     #[must_use]
     pub fn view(&self) -> View {
-        self.lock().view.clone()
+        self.lock().shared_view().clone()
     }
 
     /// Returns the number of files with uncommitted changes.

@@ -350,3 +350,11 @@ fn http_examples_run() {
         ],
     );
 }
+
+#[needs::fuse]
+#[test]
+fn ordered_examples_run() {
+    let script = runnable_blocks(&read_page("ordered.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["/db ", "Voters: desktop"]);
+}

@@ -160,3 +160,22 @@ fn a_close_loses_neither_its_own_bytes_nor_those_of_others() {
     client.run(&node, script);
     assert!(node.log().contains("an SFTP upload is not stored"));
 }
+
+#[needs::fuse]
+#[test]
+fn an_exclusive_open_in_an_ordered_directory_takes_the_name_at_once() {
+    let lab = TestCluster::new();
+    let client = SshClient::new(&lab, "owner", "ed25519");
+    let node = client.node(&lab, "n1").start();
+    node.cli(&["order", "--volume", "cell", "db"]);
+    lab.mount_point("sshfs");
+    let script = r#"
+    sshfs -f -F ~/config -o dir_cache=no,attr_timeout=0,sshfs_sync node:/cell ../sshfs &
+    soon mountpoint -q ../sshfs
+    set -o noclobber && exec 3>../sshfs/db/lock
+    if (echo second >"$FOLDER/db/lock"); then exit 1; fi
+    echo first >&3 && exec 3>&-
+    soon grep -qx first "$FOLDER/db/lock"
+    umount ../sshfs && wait"#;
+    client.run(&node, script);
+}

@@ -54,6 +54,11 @@ const MOTIFS: &[&str] = &[
      policy A second+history; gc A; server on",
     // A mirror's server takes a commit back.
     "write A F ?; mirror A both; | write B G small; | stop C; roll-back B; write A E small; settle",
+    // An ordered directory meets retention, purges and copies.
+    "order A D on; write-voted A F; write B F ?; put C E ? 1; policy A second+history | purge B F before;
+     gc A; gc B; | replicas A 1; | voters B self; write-voted C E; | drain B A | leave A; | order B D off",
+    "order A D on; write A F ?; write B E small; delete B F; settle; cut-off C; write C E small; write-voted A E;
+     settle; purge A F whole | restore C E file previous; write-and-kill A F ?; write B F small",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

@@ -13,6 +13,7 @@ mod leaders;
 mod machines;
 mod members;
 mod mirrors;
+mod ordering;
 mod purges;
 mod restores;
 mod retention;
@@ -73,6 +74,9 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("restores", "export", &[Member], restores::export),
     kind("purges", "purge", &[Running, PATH, Word(&["whole", "before", "at"])], purges::purge),
     kind("purges", "accept", &[Running, PATH], purges::accept),
+    kind("ordering", "order", &[Running, Word(&["a", "b"]), Word(&["on", "off"])], ordering::order),
+    kind("ordering", "voters", &[Running, Word(&["self", "all"])], ordering::set_voters),
+    kind("ordering", "write-voted", &[Running, FILE], ordering::write_voted),
     kind("mirrors", "mirror", &[Running, Word(&["push", "both"])], mirrors::add),
     kind("mirrors", "unmirror", &[Running], mirrors::remove),
     kind("mirrors", "server", &[Word(&["commit", "off", "on"])], mirrors::change_server),

@@ -261,6 +261,7 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         };
         // Return two pages, which the CLI must combine.
         Ok(ConflictPage {
+            set_aside: Vec::new(),
             conflicts: if what.skip < 2 { vec![one] } else { Vec::new() },
             total: 2,
             warnings: Vec::new(),

@@ -3,7 +3,7 @@
 use super::source_tree::{all_code, assert_no_problems, read};
 
 /// Maximum number of packages in the lock file: today's count plus 2 %.
-const PACKAGES_MAX: usize = 584;
+const PACKAGES_MAX: usize = 640;
 
 #[test]
 fn package_count_stays_below_the_limit() {

@@ -48,6 +48,7 @@ const LAYERS: &[ModuleLayer] = &[
         &["base", "storage::git::objects", "storage::chunk", "model"],
     ),
     layer("model::lifetime", &["base"]),
+    layer("model::lease", &["base", "model::record"]),
     layer("model::evidence", &["model"]),
     layer("model::cut_point", &["base"]),
     layer("model::history", &["base", "storage", "model"]),
@@ -75,6 +76,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::inventory", ANY_EARLIER),
     layer("services::copies", ANY_EARLIER),
     layer("services::replication", ANY_EARLIER),
+    layer("services::ordering", ANY_EARLIER),
     layer("services::levels", ANY_EARLIER),
     layer("services::leaders", ANY_EARLIER),
     layer("services::files", ANY_EARLIER),
@@ -91,6 +93,7 @@ const LAYERS: &[ModuleLayer] = &[
         &[
             "base",
             "model::record",
+            "model::lease",
             "control",
             "volume",
             "fs",
@@ -102,7 +105,14 @@ const LAYERS: &[ModuleLayer] = &[
     layer("interfaces::lfs", ANY_EARLIER),
     layer(
         "interfaces::api",
-        &["base", "control", "fs", "services", "interfaces::http"],
+        &[
+            "base",
+            "model::lease",
+            "control",
+            "fs",
+            "services",
+            "interfaces::http",
+        ],
     ),
     layer(
         "interfaces::web",

@@ -16,3 +16,9 @@ pub fn now_ns() -> i64 {
 pub fn now_ms() -> u64 {
     u64::try_from(now_ns() / 1_000_000).unwrap_or(0)
 }
+
+/// Returns the time since the machine started. Unlike [`std::time::Instant`], it goes on during sleep.
+#[must_use]
+pub fn since_boot() -> std::time::Duration {
+    super::sys::read_boot_clock()
+}

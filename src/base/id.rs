@@ -67,6 +67,10 @@ impl fmt::Display for BranchId {
     }
 }
 
+/// Random id of the lease of an ordered directory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+pub struct LeaseId(pub std::num::NonZeroU64);
+
 /// Permanent id of a file or directory. Survives renames and edits and is never reused.
 ///
 /// `n` counts the files created on a branch, so files created together sort together. For files

@@ -88,6 +88,12 @@ impl VolumePath {
     }
 }
 
+/// Quotes a path of the machine for a shell.
+#[must_use]
+pub fn quote_for_shell(path: &std::path::Path) -> String {
+    shell_quote(path.components().as_path().as_os_str().as_encoded_bytes())
+}
+
 /// Quotes `path` as a single shell argument.
 fn shell_quote(path: &[u8]) -> String {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-+:@%,=".contains(b);

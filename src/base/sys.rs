@@ -137,3 +137,42 @@ pub fn known_backing(reply: &fuser::ReplyOpen, number: u32) -> fuser::BackingId 
     // the reply.
     unsafe { reply.wrap_backing(number) }
 }
+
+/// Reads `CLOCK_BOOTTIME`.
+#[must_use]
+pub fn read_boot_clock() -> std::time::Duration {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the pointer is valid for the call, which cannot fail for this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
+    std::time::Duration::new(time.tv_sec.try_into().unwrap_or(0), nanos)
+}
+
+/// Returns whether a lock request with this handle and owner comes from `flock`.
+///
+/// fuser drops that flag, but its `Request` is the header in the buffer that the kernel has filled, and
+/// `struct fuse_lk_in` follows there. The kernel does the read, so another layout is harmless.
+#[must_use]
+pub fn is_flock_request(request: &fuser::Request, handle: u64, owner: u64) -> bool {
+    const FUSE_LK_FLOCK: u32 = 1;
+    let mut body = [[0_u8; 8]; 6];
+    let after_header = std::ptr::from_ref(request).wrapping_add(1);
+    let vector = |base| libc::iovec {
+        iov_base: base,
+        iov_len: size_of::<[u64; 6]>(),
+    };
+    let (to, from) = (
+        vector(body.as_mut_ptr().cast()),
+        vector(after_header.cast_mut().cast()),
+    );
+    // SAFETY: `to` describes `body`. The kernel checks `from`, and fails if that is not readable.
+    let read =
+        unsafe { libc::process_vm_readv(libc::getpid(), &raw const to, 1, &raw const from, 1, 0) };
+    let [a, b, c, d, ..] = body[5];
+    read > 0
+        && [body[0], body[1]].map(u64::from_ne_bytes) == [handle, owner]
+        && u32::from_ne_bytes([a, b, c, d]) & FUSE_LK_FLOCK != 0
+}

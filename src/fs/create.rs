@@ -104,7 +104,7 @@ impl VolumeFs {
             return Ok(stat);
         }
         let wait = match kind {
-            FileKind::File => self.wait_reason((dir, &name))?,
+            FileKind::File if !self.is_ordered(dir) => self.wait_reason((dir, &name))?,
             _ => None,
         };
         let mut table = self.volume.lock();
@@ -132,8 +132,8 @@ impl VolumeFs {
             }
         }
         // An editor may be recreating a file just renamed or removed. If so, keep the file's id.
-        let mut resumed = None;
-        if kind == FileKind::File {
+        let (mut resumed, lease) = (None, table.lease_at(dir, &name, kind));
+        if kind == FileKind::File && lease.is_none() {
             resumed = self.find_resumable_file(&mut table, dir, &name)?;
         }
         let id = resumed.as_ref().map_or(id, |r| r.id);
@@ -185,7 +185,7 @@ impl VolumeFs {
         let i = table.inode_mut(ino)?;
         i.shown.xattrs = xattrs;
         i.place = Some((dir, name.clone()));
-        i.lookups = 1;
+        (i.lookups, i.lease) = (1, lease);
         table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
         table.touch_dir(dir, now);
         if kind == FileKind::Dir {

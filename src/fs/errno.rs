@@ -1,6 +1,7 @@
 //! The single mapping from volume errors to errno values.
 
 use crate::base::name::InvalidName;
+use crate::model::lease::LeaseRefusal;
 use crate::storage::journal::JournalError;
 use crate::volume::error::VolumeError;
 
@@ -15,7 +16,10 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::NotEmpty => libc::ENOTEMPTY,
         VolumeError::NoData | VolumeError::Expired | VolumeError::Purged => libc::ENODATA,
         VolumeError::XattrLimit => libc::ENOSPC,
-        VolumeError::CrossesLocalBorder => libc::EXDEV,
+        VolumeError::CrossesLocalBorder | VolumeError::CrossesOrderedBorder => libc::EXDEV,
+        VolumeError::Lease(LeaseRefusal::Unavailable(_)) => libc::EROFS,
+        VolumeError::Lease(LeaseRefusal::InUse(_)) | VolumeError::BreaksOrder(_) => libc::EBUSY,
+        VolumeError::TooManyLocks => libc::ENOLCK,
         VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,
@@ -47,6 +51,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::PredatesPurge
         | VolumeError::PushedName(_)
         | VolumeError::Busy(_)
+        | VolumeError::Lease(_)
+        | VolumeError::NeedsLeases(_)
         | VolumeError::Stopped => libc::EIO,
     }
 }

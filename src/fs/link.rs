@@ -30,6 +30,7 @@ impl VolumeFs {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
         self.check_inode_writable(ino)?;
+        self.check_same_order(ino, dir)?;
         if let Some(stat) = self.local_link(ino, (dir, &name))? {
             return Ok(stat);
         }

@@ -34,6 +34,7 @@ pub(super) fn to_inode_stat(stat: &LocalStat) -> InodeStat {
     let stored = &stat.metadata;
     let ns = |seconds: i64, ns| seconds.saturating_mul(SECOND_NS).saturating_add(ns);
     InodeStat {
+        is_ordered: false,
         ino: stat.ino,
         kind: kind_of(stored.file_type(), stored.rdev().try_into().unwrap_or(0)),
         attr: InodeAttr {

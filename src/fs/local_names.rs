@@ -17,6 +17,7 @@ use super::{
     CallerCredentials, FolderName, FsResult, InodeStat, ReaddirEntry, VolumeFs, save, stale_entry,
 };
 use crate::base::name::EntryName;
+use crate::model::merge::databases;
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeNumber;
@@ -161,6 +162,14 @@ impl VolumeFs {
         open: bool,
     ) -> FsResult<Option<InodeStat>> {
         let is_dir = kind == FileKind::Dir;
+        // The next holder needs the journal of a shared database, whatever the patterns say.
+        if let Some(database) = databases::database_name(at.1)
+            && self.is_ordered(at.0)
+            && self.local_name(at)?.is_none()
+            && self.replicated_kind((at.0, &database))?.is_some()
+        {
+            return Ok(None);
+        }
         let originals = companion_originals(at.1.as_bytes());
         let name = match self.ignored_name(at, is_dir)? {
             Some(name) => name,

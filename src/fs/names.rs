@@ -50,6 +50,7 @@ impl VolumeFs {
     fn remove(&self, dir: InodeNumber, name: &[u8], want_dir: bool) -> FsResult<()> {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
+        self.check_movable((dir, &name))?;
         match self.local_remove((dir, &name), want_dir)? {
             true => Ok(()),
             false => self.table_remove((dir, &name), want_dir),
@@ -330,8 +331,7 @@ impl VolumeFs {
             let mut location: Vec<Dot> = own.map(|v| v.location).collect();
             if let Some(r) = table.view.state.record(src, id)? {
                 // Include only dots written or seen locally. An unseen remote version must survive.
-                let own =
-                    |dot: &Dot| dot.branch == table.counters.branch || i.kind == FileKind::Dir;
+                let own = |dot: &Dot| table.counters.is_own(dot.branch) || i.kind == FileKind::Dir;
                 let was = |dot: &Dot, part: fn(&VersionRef) -> Dot| {
                     let mut before = i.previous_versions.iter().filter(|v| v.id == id);
                     own(dot) || before.any(|v| part(v) == *dot)

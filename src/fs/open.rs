@@ -64,6 +64,7 @@ impl VolumeFs {
                 self.volume.await_previewed_commit(ino)?;
                 continue;
             }
+            access.passthrough &= table.lease_of(ino)?.is_none();
             let i = table.inode_mut(ino)?;
             if i.kind == FileKind::Dir {
                 return Err(VolumeError::IsDir);

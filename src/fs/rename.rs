@@ -65,6 +65,9 @@ impl VolumeFs {
         let (from, to) = ((from, &old), (to, &new));
         self.check_name_writable(from.0, from.1)?;
         self.check_name_writable(to.0, to.1)?;
+        self.check_movable(from)?;
+        self.check_movable(to)?;
+        self.check_same_order(from.0, to.0)?;
         let flags = match mode {
             RenameMode::Replace => RenameFlags::empty(),
             RenameMode::NoReplace => RenameFlags::NOREPLACE,

@@ -71,7 +71,13 @@ pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNum
     // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
     let known = !o.is_new && o.shown.versions.iter().all(|v| v.content != PENDING_DOT);
     let large = matches!(n.data, InodeContent::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
-    is_plain(n) && is_plain(o) && young && known && !(large && o.dirty.is_some())
+    // In an ordered directory nothing is merged, and other nodes must see a new file.
+    o.lease.is_none()
+        && is_plain(n)
+        && is_plain(o)
+        && young
+        && known
+        && !(large && o.dirty.is_some())
 }
 
 /// Returns the manifest head of a frozen overlay file, if known.

@@ -36,6 +36,7 @@ mod mount_helper;
 mod mount_point;
 mod nouns;
 mod objects;
+mod order;
 mod output;
 mod paths;
 mod purge;
@@ -104,6 +105,8 @@ enum CliCommand {
     Info(info::InfoArgs),
     /// Wait until your changes are on the other nodes
     Sync(levels::SyncArgs),
+    /// Make the locks in a directory hold across all nodes
+    Order(order::OrderArgs),
     /// List the changes of a folder or a file, newest first
     Log(history::LogArgs),
     /// Show what has changed in a file or directory
@@ -180,6 +183,7 @@ impl CliCommand {
             Self::Serve(a) => start::serve(&a, process),
             Self::Info(a) => info::run(&a),
             Self::Sync(a) => levels::sync(&a),
+            Self::Order(a) => order::run(a),
             Self::Log(a) => history::log(&a),
             Self::Diff(a) => history::diff(&a),
             Self::Deleted(a) => deleted::run(&a),

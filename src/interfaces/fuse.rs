@@ -23,15 +23,13 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
+use self::locks::{KernelLock, LockReply};
 use crate::base::event_helper::RECOGNIZED;
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::sync::lock;
-use crate::fs::{
-    FsResult, InodeStat, ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
-};
+use crate::fs::{InodeStat, ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
 use crate::model::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::local::is_local_inode;
 
 mod backing;
 mod busy_poll;
@@ -39,12 +37,16 @@ mod capabilities;
 mod events;
 pub(crate) mod folders;
 mod gate;
+mod handle;
 mod listing;
 mod local;
+mod locks;
 mod mount;
 mod mount_state;
 mod notify;
 mod open;
+mod ordered;
+mod read;
 mod releases;
 mod reply;
 mod requester;
@@ -55,9 +57,7 @@ mod wait;
 mod write;
 
 use open::writes;
-use reply::{
-    GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_entry, reply_xattr,
-};
+use reply::{GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_xattr};
 use requester::RequestingThread;
 use script::HELPER_HANDLE;
 
@@ -92,6 +92,11 @@ struct SharedMountState {
     appenders: wait::DeferredRequestPool,
     /// Serves the `fsync` requests that wait for other nodes.
     syncers: wait::DeferredRequestPool,
+    /// Serves the changes that wait for the lease of an ordered directory.
+    lease_waiters: wait::DeferredRequestPool,
+    lock_waiters: locks::LockWaiters,
+    /// An older release made the mount, so the kernel keeps its locks to itself.
+    hides_locks: std::sync::atomic::AtomicBool,
     /// The mount option `level`.
     sync_level: crate::base::consistency::ConsistencyLevel,
     /// The mount option `dirsync`, which no remount changes.
@@ -144,6 +149,10 @@ impl Filesystem for FuseAdapter {
         Ok(())
     }
 
+    fn destroy(&mut self) {
+        self.end_locks();
+    }
+
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _guard = self.begin_request("lookup");
         let script = &self.shared.events.script;
@@ -157,8 +166,15 @@ impl Filesystem for FuseAdapter {
         match self.fs.lookup(parent.0, name.as_bytes()) {
             // Inode number 0 makes the kernel cache a negative entry.
             Ok(found) => {
-                let stat = found.unwrap_or_else(InodeStat::absent);
-                reply.entry(&valid, &attr(&stat), GENERATION);
+                let stat = found.unwrap_or_else(|| InodeStat {
+                    is_ordered: self.fs.is_ordered(parent.0),
+                    ..InodeStat::absent()
+                });
+                reply.entry(
+                    &valid.min(reply::cache_time(&stat)),
+                    &attr(&stat),
+                    GENERATION,
+                );
             }
             Err(e) => reply.error(fail("lookup", parent.0, &e)),
         }
@@ -213,21 +229,22 @@ impl Filesystem for FuseAdapter {
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
         let clears = given || size.is_some() || is_empty && self.fs.has_passthrough_writer(ino.0);
-        let cleared = match clears {
-            true => self.end_privileges(ino.0, given || req.uid() != 0),
-            false => Ok(()),
-        };
-        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
-        let answer = move |this: &Self, admitted: FsResult<()>| {
-            let allowed = cleared.and(admitted);
-            let stat = allowed.and_then(|()| this.fs.setattr(ino, set));
-            reply_attr("setattr", ino, stat, reply);
-        };
+        let (ino, ends_ids) = (ino.0, given || req.uid() != 0);
         // Only truncating to a non-zero size needs the content.
-        match size {
-            Some(len) if len > 0 => self.run_or_defer(thread, ino, answer),
-            _ => answer(self, Ok(())),
-        }
+        let fetched = size.is_some_and(|len| len > 0).then_some(ino);
+        let thread = RequestingThread::interruptible(req.pid());
+        self.run_change(thread, (ino, fetched), move |this, admitted| {
+            let cleared = admitted.and_then(|()| match clears {
+                true => this.end_privileges(ino, ends_ids),
+                false => Ok(()),
+            });
+            reply_attr(
+                "setattr",
+                ino,
+                cleared.and_then(|()| this.fs.setattr(ino, set)),
+                reply,
+            );
+        });
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -261,9 +278,10 @@ impl Filesystem for FuseAdapter {
             libc::S_IFBLK => Ok(FileKind::BlockDevice(rdev)),
             _ => Err(VolumeError::Invalid("unknown file type for mknod")),
         };
-        let (name, caller) = (name.as_bytes(), caller(req, umask));
-        let r = kind.and_then(|kind| self.fs.mknod(parent.0, name, kind, mode, caller));
-        reply_entry("mknod", parent.0, self.dir_sync(&[parent], r), reply);
+        let (name, caller) = (name.as_bytes().to_vec(), caller(req, umask));
+        self.add_entry(("mknod", req, parent), reply, move |fs| {
+            fs.mknod(parent.0, &name, kind?, mode, caller)
+        });
     }
 
     fn mkdir(
@@ -279,9 +297,10 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
-        let (name, caller) = (name.as_bytes(), caller(req, umask));
-        let r = self.fs.mkdir(parent.0, name, mode, caller);
-        reply_entry("mkdir", parent.0, self.dir_sync(&[parent], r), reply);
+        let (name, caller) = (name.as_bytes().to_vec(), caller(req, umask));
+        self.add_entry(("mkdir", req, parent), reply, move |fs| {
+            fs.mkdir(parent.0, &name, mode, caller)
+        });
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -289,8 +308,10 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        let done = self.fs.unlink(parent.0, name.as_bytes());
-        reply_empty("unlink", parent.0, self.dir_sync(&[parent], done), reply);
+        let name = name.as_bytes().to_vec();
+        self.alter_entries(("unlink", req, [parent; 2]), reply, move |fs| {
+            fs.unlink(parent.0, &name)
+        });
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -298,8 +319,10 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        let done = self.fs.rmdir(parent.0, name.as_bytes());
-        reply_empty("rmdir", parent.0, self.dir_sync(&[parent], done), reply);
+        let name = name.as_bytes().to_vec();
+        self.alter_entries(("rmdir", req, [parent; 2]), reply, move |fs| {
+            fs.rmdir(parent.0, &name)
+        });
     }
 
     fn symlink(
@@ -311,22 +334,29 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("symlink");
-        let (name, target) = (name.as_bytes(), target.as_os_str().as_bytes());
-        let r = self.fs.symlink(parent.0, name, target, caller(req, 0));
-        reply_entry("symlink", parent.0, self.dir_sync(&[parent], r), reply);
+        let (name, target) = (
+            name.as_bytes().to_vec(),
+            target.as_os_str().as_bytes().to_vec(),
+        );
+        let caller = caller(req, 0);
+        self.add_entry(("symlink", req, parent), reply, move |fs| {
+            fs.symlink(parent.0, &name, &target, caller)
+        });
     }
 
     fn link(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         newparent: INodeNo,
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("link");
-        let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
-        reply_entry("link", ino.0, self.dir_sync(&[newparent], r), reply);
+        let name = newname.as_bytes().to_vec();
+        self.add_entry(("link", req, newparent), reply, move |fs| {
+            fs.link(ino.0, newparent.0, &name)
+        });
     }
 
     fn rename(
@@ -343,16 +373,16 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return reply.ok();
         }
-        let from = (parent.0, name.as_bytes());
-        let to = (newparent.0, newname.as_bytes());
-        let done = match flags {
-            f if f.is_empty() => self.fs.rename(from, to, RenameMode::Replace),
-            RenameFlags::RENAME_NOREPLACE => self.fs.rename(from, to, RenameMode::NoReplace),
-            RenameFlags::RENAME_EXCHANGE => self.fs.exchange(from, to),
-            _ => Err(VolumeError::Invalid("unknown rename flags")),
-        };
-        let done = self.dir_sync(&[parent, newparent], done);
-        reply_empty("rename", parent.0, done, reply);
+        let (name, newname) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
+        self.alter_entries(("rename", req, [parent, newparent]), reply, move |fs| {
+            let (from, to) = ((parent.0, &name[..]), (newparent.0, &newname[..]));
+            match flags {
+                f if f.is_empty() => fs.rename(from, to, RenameMode::Replace),
+                RenameFlags::RENAME_NOREPLACE => fs.rename(from, to, RenameMode::NoReplace),
+                RenameFlags::RENAME_EXCHANGE => fs.exchange(from, to),
+                _ => Err(VolumeError::Invalid("unknown rename flags")),
+            }
+        });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -374,23 +404,8 @@ impl Filesystem for FuseAdapter {
         reply: ReplyCreate,
     ) {
         let _guard = self.begin_request("create");
-        let (name, caller) = (name.as_bytes(), caller(req, umask));
-        match self.dir_sync(
-            &[parent],
-            self.fs.create(parent.0, name, mode, caller, true),
-        ) {
-            Ok(s) if is_local_inode(s.ino) => self.reply_local_created(&s, reply),
-            Ok(s) => {
-                let (handle, mode) = match open::appends_uncached(&self.fs, flags) {
-                    true => (open::UNCACHED_APPEND_HANDLE, FopenFlags::FOPEN_DIRECT_IO),
-                    false => (open::CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE),
-                };
-                reply.created(&FOREVER, &attr(&s), GENERATION, FileHandle(handle), mode);
-            }
-            // Another folder or node created the name first. ESTALE makes the kernel look it up.
-            Err(VolumeError::Exists) if flags & libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
-            Err(e) => reply.error(fail("create", parent.0, &e)),
-        }
+        let new = (parent, name.as_bytes().to_vec(), mode);
+        self.serve_create((req.pid(), caller(req, umask)), new, flags, reply);
     }
 
     fn read(
@@ -401,19 +416,13 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         size: u32,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let _guard = self.begin_request("read");
-        let (ino, fh) = (ino.0, fh.0);
-        self.note_read(ino, flags);
-        let thread = RequestingThread::killable(req.pid());
-        self.run_or_defer(thread, ino, move |this, admitted| {
-            match admitted.and_then(|()| this.fs.read_handle(ino, fh, offset, size)) {
-                Ok(bytes) => reply.data(&bytes),
-                Err(e) => reply.error(fail("read", ino, &e)),
-            }
-        });
+        self.note_read(ino.0, flags);
+        let owner = lock_owner.map(|it| it.0);
+        self.serve_read(req.pid(), (ino.0, fh.0, owner), (offset, size), reply);
     }
 
     fn write(
@@ -432,7 +441,7 @@ impl Filesystem for FuseAdapter {
         let request = write::WriteRequest {
             thread: req.pid(),
             ino: ino.0,
-            handle: fh.0,
+            handle: handle::kind_of(fh.0),
             offset,
             write_flags,
             flags,
@@ -453,9 +462,11 @@ impl Filesystem for FuseAdapter {
         let _guard = self.begin_request("fallocate");
         let what = reply::allocation_of(mode);
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
-        let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
-        self.run_or_defer(thread, ino, move |this, admitted| {
-            let what = admitted.and(what);
+        let ends_ids = req.uid() != 0;
+        self.run_change(thread, (ino, Some(ino)), move |this, admitted| {
+            let what = admitted
+                .and(what)
+                .and_then(|what| this.end_privileges(ino, ends_ids).map(|()| what));
             let done = what.and_then(|what| this.fs.allocate(ino, what, offset, length));
             reply_empty("fallocate", ino, done, reply);
         });
@@ -463,15 +474,79 @@ impl Filesystem for FuseAdapter {
 
     fn flush(
         &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
-        _lock_owner: LockOwner,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("flush");
-        // ENOSYS stops further flush requests. Only the final release matters; see `releases`.
-        reply.error(Errno::ENOSYS);
+        match fh.0 {
+            HELPER_HANDLE => reply.ok(),
+            handle => self.serve_flush(req.pid(), (ino.0, handle, owner.0), reply),
+        }
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        reply: fuser::ReplyLock,
+    ) {
+        let _guard = self.begin_request("getlk");
+        let (ino, handle, owner, range) = (ino.0, fh.0, owner.0, (start, end));
+        self.serve_lock(
+            req,
+            KernelLock {
+                ino,
+                handle,
+                owner,
+                range,
+                kind,
+                pid,
+            },
+            LockReply::Query(reply),
+        );
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.begin_request("setlk");
+        let (ino, handle, owner, range) = (ino.0, fh.0, owner.0, (start, end));
+        let reply = if waits {
+            LockReply::Wait(reply)
+        } else {
+            LockReply::Try(reply)
+        };
+        self.serve_lock(
+            req,
+            KernelLock {
+                ino,
+                handle,
+                owner,
+                range,
+                kind,
+                pid,
+            },
+            reply,
+        );
     }
 
     fn release(
@@ -488,12 +563,14 @@ impl Filesystem for FuseAdapter {
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
+        self.fs.unlock_handle(ino.0, fh.0);
+        let kind = handle::kind_of(fh.0);
         // A handle from `create` counts as a writer regardless of the flags.
-        let write = writes(flags) || fh.0 == open::CREATED_HANDLE;
-        if fh.0 == open::PREFILLED_HANDLE {
+        let write = writes(flags) || kind == open::CREATED_HANDLE;
+        if kind == open::PREFILLED_HANDLE {
             self.invalidate_attributes(ino.0);
         }
-        if fh.0 == backing::PASSTHROUGH_HANDLE {
+        if kind == backing::PASSTHROUGH_HANDLE {
             self.shared.backings.release(ino.0);
         }
         self.fs.release_handle(ino.0, fh.0, write);
@@ -529,6 +606,9 @@ impl Filesystem for FuseAdapter {
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _guard = self.begin_request("opendir");
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
+        if self.fs.is_ordered(ino.0) {
+            return reply.opened(FileHandle(fh), FopenFlags::empty());
+        }
         if self.is_access_due(ino.0, flags, true) {
             // Without its cached listing the kernel has to ask, which shows the read to the node.
             let fh = FileHandle(fh | open::RECORDS_ACCESS);
@@ -593,7 +673,7 @@ impl Filesystem for FuseAdapter {
 
     fn setxattr(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
@@ -607,14 +687,28 @@ impl Filesystem for FuseAdapter {
             libc::XATTR_REPLACE => SetXattrMode::Replace,
             _ => SetXattrMode::Any,
         };
-        let done = self.fs.set_xattr(ino.0, name.as_bytes(), value, how);
-        reply_empty("setxattr", ino.0, done, reply);
+        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        self.run_change(
+            RequestingThread::interruptible(req.pid()),
+            (ino.0, None),
+            move |this, admitted| {
+                let done = admitted.and_then(|()| this.fs.set_xattr(ino.0, &name, &value, how));
+                reply_empty("setxattr", ino.0, done, reply);
+            },
+        );
     }
 
-    fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _guard = self.begin_request("removexattr");
-        let done = self.fs.remove_xattr(ino.0, name.as_bytes());
-        reply_empty("removexattr", ino.0, done, reply);
+        let name = name.as_bytes().to_vec();
+        self.run_change(
+            RequestingThread::interruptible(req.pid()),
+            (ino.0, None),
+            move |this, admitted| {
+                let done = admitted.and_then(|()| this.fs.remove_xattr(ino.0, &name));
+                reply_empty("removexattr", ino.0, done, reply);
+            },
+        );
     }
 
     fn lseek(
@@ -656,12 +750,12 @@ impl Filesystem for FuseAdapter {
         let _guard = self.begin_request("copy_file_range");
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, offset_out);
-        let cleared = self.end_privileges(ino_out.0, req.uid() != 0);
+        let ends_ids = req.uid() != 0;
         let mut inodes = [to.0, from.0].into_iter();
         let waits = inodes.find(|ino| self.fs.may_need_fetch(*ino));
         let thread = RequestingThread::interruptible(req.pid());
-        self.run_or_defer(thread, waits.unwrap_or(to.0), move |this, admitted| {
-            let allowed = cleared.and(admitted);
+        self.run_change(thread, (to.0, waits), move |this, admitted| {
+            let allowed = admitted.and_then(|()| this.end_privileges(to.0, ends_ids));
             match allowed.and_then(|()| this.fs.copy_range(from, to, len)) {
                 Ok(n) => reply.written(n),
                 Err(e) => reply.error(fail("copy_file_range", to.0, &e)),

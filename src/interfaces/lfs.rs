@@ -3,6 +3,7 @@
 //! `/VOLUME.git/info/lfs` implements the batch API, basic transfers with ranges and verification,
 //! and file locks. Unrelated requests go to a fallback gateway. The node stores the content
 //! ([`LfsHost`]). The gateway stores locks in a file per volume, without replication.
+//! The voters keep those of ordered paths.
 //!
 //! Invariants: the host receives only complete, hash-verified objects, and failed uploads leave no
 //! files. Lock changes are durable before the response. A request holds at most a few
@@ -14,6 +15,7 @@ mod batch;
 mod call;
 mod locking;
 mod locks;
+mod ordered;
 mod route;
 mod transfer;
 mod volume_state;
@@ -32,6 +34,7 @@ use tempfile::TempPath;
 use tokio::sync::{Mutex, Semaphore};
 
 pub(crate) use self::backend::LfsBackend;
+pub use self::ordered::OrderedLfsLocks;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
 use crate::base::access::AccessGrant;
 use crate::base::content::ContentReader;
@@ -158,6 +161,11 @@ pub trait LfsHost: Send + Sync + 'static {
     /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
     /// hash and has no writers.
     async fn store_upload(&self, volume: &VolumeName, id: Sha256, file: TempPath) -> LfsResult<()>;
+
+    /// Returns the locks that the voters keep for a volume's ordered directories, if it has any.
+    fn ordered_locks(&self, _volume: &VolumeName) -> Option<OrderedLfsLocks> {
+        None
+    }
 }
 
 /// The git-lfs gateway of a node.

@@ -9,6 +9,7 @@
 //! ([`diff`]), content commits ([`view`]) and imports of pushed commits ([`git_import`]). Uses no
 //! threads, disk or clock.
 
+pub mod databases;
 pub mod diff;
 pub mod escape;
 pub mod git_import;

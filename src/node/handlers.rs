@@ -68,11 +68,13 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
     });
     table.add(node, |node, RestartCommand { program }| async move {
         node.leaders.step_down().await;
+        node.ordering.step_down_or_warn(false).await;
         let prepared = node.blocking(move |n| n.prepare_restart(program)).await;
         prepared.inspect_err(|_| node.leaders.resume())
     });
     table.add(node, |node, ShutdownCommand| async move {
         node.leaders.step_down().await;
+        node.ordering.step_down_or_warn(true).await;
         node.stop.cancel();
         Ok(())
     });

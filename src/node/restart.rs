@@ -50,15 +50,20 @@ struct NodeHandover {
 }
 
 impl NodeHandover {
-    /// Appends the mounts' levels to the record. A release without levels ignores the extra bytes.
+    /// Appends the mounts' levels and locks to the record. An older release ignores the extra bytes.
     fn encode(&self) -> postcard::Result<Vec<u8>> {
         let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
-        postcard::to_stdvec(&(self, levels))
+        let locks: Vec<_> = self.mounts.iter().map(|(_, m)| &m.locks).collect();
+        postcard::to_stdvec(&(self, levels, locks))
     }
 
     fn decode(bytes: &[u8]) -> postcard::Result<Self> {
         let (mut record, rest) = postcard::take_from_bytes::<Self>(bytes)?;
-        let levels: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+        let (levels, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let locks: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+        for ((_, mount), locks) in record.mounts.iter_mut().zip(locks) {
+            mount.locks = locks;
+        }
         for ((_, mount), level) in record.mounts.iter_mut().zip(levels) {
             mount.options.level = level;
         }
@@ -229,6 +234,23 @@ impl NodeInner {
             )
             .hint("programs lose their open files: cellfs umount --all, then mount again"));
         }
+        // An older release would answer every lock with "not implemented", and write without a lease.
+        let has_ordered = self
+            .volumes
+            .all()
+            .iter()
+            .any(|it| !it.ordered().directories().is_empty());
+        if version["disk"]["ordering"].is_null()
+            && (has_ordered || mounts.iter().any(FuseMount::sees_locks))
+        {
+            let what = format!(
+                "{} cannot take over: it is too old to keep locks and ordered directories",
+                program.display()
+            );
+            return Err(CommandError::failed(what).hint(
+                "end all ordering with cellfs order --off; then stop this node with cellfs umount --all, and start the older version",
+            ));
+        }
         let mut paused = PausedMounts(Vec::new());
         for m in mounts.iter() {
             if !m.pause(PAUSE_TIMEOUT) {
@@ -287,14 +309,19 @@ impl NodeInner {
     /// Resumes serving the previous process's mounts. Blocking.
     pub(super) fn take_over_mounts(&self) {
         let InheritedMounts { all, mut devices } = { std::mem::take(&mut *lock(&self.inherited)) };
-        for (name, handed) in all {
+        let all = Vec::from_iter(all.into_iter().map(|(name, handed)| {
+            let (volume, id) = (self.volumes.open(&name), self.folders.next_mount_number());
+            volume
+                .iter()
+                .for_each(|it| FuseMount::restore_locks(it, id, &handed));
+            (volume, id, handed)
+        }));
+        for (volume, id, handed) in all {
             let Some(device) = devices.remove(&handed.device) else {
                 continue;
             };
-            let done = self.volumes.open(&name).and_then(|v| {
-                let id = self.folders.next_mount_number();
-                FuseMount::take_over(v, id, &handed, device, self.options.read_only)
-            });
+            let done = volume
+                .and_then(|v| FuseMount::take_over(v, id, &handed, device, self.options.read_only));
             match done {
                 Ok(m) => {
                     let mut mounts = lock(&self.folders.mounts);

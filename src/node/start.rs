@@ -110,6 +110,8 @@ async fn serve(
     })?;
     config.jobs = services.jobs.clone();
     config.refuses_first_release = services.retention.pruner.state.has_removals.clone();
+    services.ordering.group.refuse_old_releases();
+    config.needs_ordering = services.ordering.group.state.refuses_old_releases.clone();
     let node = Arc::new(NodeInner {
         services,
         folders,
@@ -226,6 +228,7 @@ async fn start_services(
         members: node.members.clone(),
         volumes: node.volumes.clone(),
         objects: node.objects.clone(),
+        ordering: node.ordering.clone(),
     });
     let git = GitGateway::open(repositories, &node.options.state.join("git-door"), &exe)
         .map_err(|e| CommandError::failed(format!("cannot start the git gateway: {e}")))?;
@@ -401,8 +404,13 @@ impl ShutdownSignals {
 
 /// Detaches mounts, commits journals and notifies peers.
 async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
-    let work = node.blocking(|n| {
+    let unmounted = node.blocking(|n| {
         n.folders.unmount_all();
+        Ok(())
+    });
+    let _the_commits_matter_more = tokio::time::timeout(DRAIN_TIMEOUT, unmounted).await;
+    node.ordering.step_down_or_warn(true).await;
+    let work = node.blocking(|n| {
         for v in n.volumes.all() {
             if let Err(e) = v.stop() {
                 tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");

@@ -12,6 +12,9 @@
 //! | 6. Second authorization | Step 1 again, because the upload and the approval take time. | |
 //! | 7. Forwarding | At the level `leader`, the leader of the path catches up and does the rest. | yes |
 //!
+//! In an ordered directory, the voters take the place of the members in step 3, and a write goes to the
+//! holder of the lease in step 7.
+//!
 //! Invariants: step 1 precedes every lookup, so a refusal tells nothing about what exists. The
 //! [`backend`] is private, so no gateway can skip a step. Threads: the runtime, with disk access on
 //! blocking threads.
@@ -25,6 +28,7 @@ mod leader;
 mod link;
 mod objects;
 mod operation;
+mod ordered;
 mod paths;
 mod spool;
 mod store;
@@ -144,6 +148,11 @@ impl Files {
         self.backend.check_write(call.demand.level)
     }
 
+    /// Returns whether a path lies in an ordered directory. Only for a path that the client may write.
+    pub(crate) fn is_ordered(&self, call: &FilesCall, path: &VolumePath) -> bool {
+        self.backend.lease_at(&call.volume, path).is_some()
+    }
+
     /// Like [`Self::check_draft`], and returns a temporary file for a long draft.
     pub(crate) async fn create_spool(
         &self,
@@ -215,10 +224,21 @@ impl Files {
         let grant = self.check_write_scope(call, &parts)?;
         self.backend.check_write(call.demand.level)?;
         let subjects: Vec<_> = parts.iter().map(|part| part.subject).collect();
-        self.catch_up_for_write(call, &subjects).await?;
-        // Only the leader can tell whether a condition holds at its level.
+        let paths = Vec::from_iter(parts.iter().flat_map(WritePart::paths));
+        let is_by_path = matches!(operation, WriteOperation::Paths(_));
+        let lease = paths
+            .iter()
+            .find_map(|it| self.backend.lease_at(&call.volume, it))
+            .filter(|_| is_by_path);
+        if lease.is_some() {
+            call.forgo_leader();
+        } else {
+            self.catch_up_for_write(call, &subjects).await?;
+        }
+        // Only the leader, or the holder of a lease, can tell whether a condition holds.
         if let WriteOperation::Paths(changes) = &operation
             && call.demand.level != ConsistencyLevel::Leader
+            && lease.is_none()
             && parts.iter().any(|part| part.has_content)
             && source.is_long()
         {
@@ -231,12 +251,28 @@ impl Files {
             self.backend.approve(proposal, body).await?;
         }
         let grant = self.check_write_scope(call, &parts)?;
-        let leader = self.find_leader(call, &grant, &subjects, bodies.first_mut());
-        if let Some(mut leader) = leader.await? {
+        let leader = match lease {
+            Some(lease) => self.find_holder(call, &grant, lease).await?,
+            None => {
+                self.find_leader(call, &grant, &subjects, bodies.first_mut())
+                    .await?
+            }
+        };
+        if let Some(mut leader) = leader {
             let sent = parts.iter().zip(bodies);
             let sent = sent.filter_map(|(part, body)| part.has_content.then_some(body));
             let sent: Vec<_> = sent.collect();
-            return (leader.ask(call, ForwardedOperation::Write(operation), &sent)).await;
+            let forwarded = match call.request_id.clone().filter(|_| lease.is_some()) {
+                Some(id) => ForwardedOperation::WriteOnce(operation, id),
+                None => ForwardedOperation::Write(operation),
+            };
+            let answer: FilesResult<WriteReceipt> = leader.ask(call, forwarded, &sent).await;
+            if let Some(lease) =
+                lease.filter(|_| !matches!(answer, Ok(_) | Err(FilesError::Path(_))))
+            {
+                self.backend.doubt_holder(lease);
+            }
+            return answer;
         }
         // A write by path catches up as part of its turn.
         if let [object @ FilesSubject::Object(_)] = subjects[..] {
@@ -244,7 +280,9 @@ impl Files {
                 .await?;
         }
         let target = (&call.volume, call.demand);
-        self.backend.write(&grant, target, operation, bodies).await
+        self.backend
+            .write(&grant, target, (operation, call.request_id.clone()), bodies)
+            .await
     }
 
     /// The rest of step 7, on the node that answers.
@@ -313,6 +351,19 @@ impl Files {
     ) -> FilesResult<AccessGrant> {
         let client = (&call.credentials, AccessRights::Read);
         let grant = self.check_scope(client, &call.volume, [subject.scope()])?;
+        if let FilesSubject::Path(path) = subject
+            && let Some(lease) = self
+                .backend
+                .lease_at(&call.volume, path)
+                .filter(|_| !call.is_plain_read)
+            && self
+                .backend
+                .prepare_ordered_read(&call.volume, lease)
+                .await?
+        {
+            call.forgo_leader();
+            return Ok(grant);
+        }
         if call.demand.level.waits() {
             let report = self.backend.catch_up(&call.volume, subject, call.demand);
             let report = call.consulted.insert(report.await?);

@@ -41,6 +41,7 @@ use crate::control::failure::CommandResult;
 use crate::network::request::{JsonText, RequestTable};
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
+use crate::services::ordering::OrderingService;
 use crate::services::volumes::VolumeService;
 
 /// The parts of a handover, on the side that goes and on the side that stays.
@@ -54,6 +55,7 @@ pub(crate) struct HandoverService {
     pub(crate) availability: Arc<AvailabilityCheck>,
     pub(crate) giver: Arc<ContentGiver>,
     pub(crate) leaving: Arc<LeaveService>,
+    pub(crate) ordering: Arc<OrderingService>,
 }
 
 impl HandoverService {

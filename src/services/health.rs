@@ -35,6 +35,7 @@ use crate::services::handover::reports::{HealthColor, HealthReason};
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::gossiped_disk;
 use crate::services::mirrors::MirrorService;
+use crate::services::ordering::OrderingService;
 use crate::services::replication::ReplicationService;
 use crate::services::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
 use crate::services::retention::clocks::ClockWatch;
@@ -62,6 +63,7 @@ pub(crate) struct HealthService {
     pub(crate) checkout: Arc<CheckoutService>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) ordering: Arc<OrderingService>,
     pub(crate) jobs: Jobs,
     /// Set by the HTTP port if it has TLS.
     pub(crate) certificate: Arc<Mutex<CertificateState>>,
@@ -131,6 +133,12 @@ impl HealthService {
             reason(Red, "job-failed", message)
         }));
         reasons.extend(self.member_reasons());
+        reasons.extend(
+            self.ordering
+                .list_troubles()
+                .into_iter()
+                .map(|why| reason(Yellow, "ordering-blocked", why)),
+        );
         let damaged = self.scrub.describe_damaged_packs().into_iter();
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
         if let count @ 1.. = self.placement.count_overdue() {

@@ -66,7 +66,7 @@ pub(crate) struct FetchTable {
 pub(crate) enum ReplicatorMessage {
     /// A local commit is durable. Includes the pack, if small.
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
-    /// A volume was opened. Includes the head announcements saved by the last run.
+    /// A volume was opened, or has further heads of this node. Includes the announcements of the last run.
     Opened(VolumeName, Vec<HeadAnnouncement>),
     /// A volume was removed, and is not on this node.
     Removed(VolumeName),

@@ -178,7 +178,10 @@ impl VolumeRemover {
         let is_remover = given_up.removers.contains(&self.members.id());
         let uploads = volume.recent_uploads();
         let has_own_files = |it: &Volume| {
-            !it.local().is_empty() || it.kept_aside().is_some() || it.recent_uploads() != uploads
+            !it.local().is_empty()
+                || it.kept_aside().is_some()
+                || !crate::volume::ordered::set_aside::list(it.dir()).is_empty()
+                || it.recent_uploads() != uploads
         };
         let may_go = |it: &Volume| {
             self.check_unused(id).is_ok()

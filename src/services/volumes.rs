@@ -95,6 +95,11 @@ pub(crate) trait VolumeWiring: Send + Sync {
 pub(crate) trait MountedFolders: Send + Sync {
     fn list(&self) -> Vec<MountStatus>;
 
+    /// Lists the folders whose locks stay in the kernel, because an older release has mounted them.
+    fn list_without_locks(&self) -> Vec<MountStatus> {
+        Vec::new()
+    }
+
     /// Unmounts every folder. Blocking.
     fn unmount_all(&self);
 }

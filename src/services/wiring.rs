@@ -14,6 +14,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::ordering::OrderingService;
+use super::ordering::commits::CommitCourier;
+use super::ordering::group::VoterGroup;
 use crate::base::config::NodeOptions;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::jobs::Jobs;
@@ -113,6 +116,7 @@ pub(crate) struct Services {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) ordering: Arc<OrderingService>,
     pub(crate) levels: Arc<LevelService>,
     pub(crate) leaders: Arc<LeaderService>,
     pub(crate) files: Arc<Files>,
@@ -214,6 +218,11 @@ impl Services {
             let replication = service!(ReplicationService [
                 members, roles, volumes, messages, transfers, scans
             ] queue, state: Default::default());
+            let group = service!(VoterGroup [options, members, settings] state: Default::default());
+            let courier = service!(CommitCourier [members, volumes, replication, group]);
+            let ordering = service!(OrderingService [
+                members, settings, roles, volumes, folders, group, courier
+            ] state: Default::default());
             let levels = service!(LevelService [
                 stop, members, roles, volumes, objects, inventory, keep, placement, transfers,
                 passes
@@ -222,7 +231,7 @@ impl Services {
                 members, roles, volumes
             ] state: Default::default());
             let files = Arc::new(Files::new(service!(FilesStore [
-                options, members, tokens, roles, volumes, objects, levels, leaders, approval
+                options, members, tokens, roles, volumes, objects, ordering, levels, leaders, approval
             ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default())));
             let mirrors = service!(MirrorService [
                 options, members, settings, volumes, events, approval, replication, objects,
@@ -278,13 +287,13 @@ impl Services {
                 passes, holdings, survivors
             ] state: Default::default());
             let leaving = service!(LeaveService [
-                stop, members, settings, roles, volumes, placement, passes, folders, giver
+                stop, members, settings, roles, volumes, placement, passes, folders, ordering, giver
             ]);
             let availability = service!(AvailabilityCheck [
                 options, members, roles, volumes, transfers, holdings, survivors
             ] memory: Default::default());
             let handover = service!(HandoverService [
-                members, volumes, holdings, taker, losses, last_copies, availability, giver, leaving
+                members, volumes, holdings, taker, losses, last_copies, availability, giver, leaving, ordering
             ]);
 
             let volume_remover = service!(VolumeRemover [
@@ -299,7 +308,7 @@ impl Services {
             ] failures: Default::default());
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, checkout, transfers, folders, jobs
+                clocks, availability, checkout, transfers, folders, ordering, jobs
             ] certificate: Default::default());
             Self {
                 options,
@@ -322,6 +331,7 @@ impl Services {
                 placement,
                 scrub,
                 replication,
+                ordering,
                 levels,
                 leaders,
                 files,
@@ -354,6 +364,7 @@ impl Services {
         self.promises.serve_requests(&mut table);
         self.placement.serve_requests(&mut table);
         self.replication.serve_requests(&mut table);
+        self.ordering.serve_requests(&mut table);
         self.levels.serve_requests(&mut table);
         self.leaders.serve_requests(&mut table);
         self.retention.serve_requests(&mut table);
@@ -373,6 +384,7 @@ impl Services {
         self.objects.serve_commands(&mut table);
         self.placement.serve_commands(&mut table);
         self.scrub.serve_commands(&mut table);
+        self.ordering.serve_commands(&mut table);
         self.levels.serve_commands(&mut table);
         self.mirrors.serve_commands(&mut table);
         self.volume_remover.serve_commands(&mut table);
@@ -423,6 +435,7 @@ impl Services {
         self.volumes.start(&self.jobs);
         (self.jobs).spawn_for("removed-volumes", &self.volume_remover, VolumeRemover::run);
         placement::start(&self.placement, &self.jobs);
+        (self.jobs).spawn_for("ordering", &self.ordering, OrderingService::run);
         self.handover.start(&self.jobs);
         self.retention.start(&self.jobs);
     }
@@ -469,6 +482,11 @@ impl VolumeWiring for Services {
             LARGE_FILE_THRESHOLD,
             start,
         )?;
+        if let Err(error) = self.ordering.attach(&volume) {
+            // A later attempt must not find the worker still writing the journal.
+            volume.stop()?;
+            return Err(error);
+        }
         self.volumes.connect_export(&volume, self.runtime.clone());
         let read_failed = self.scrub.packs.read_failed.clone();
         volume
@@ -515,6 +533,21 @@ impl CommitListener for CommitForwarder {
                 head.clone(),
                 pack,
             ));
+        }
+    }
+
+    fn accepted(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
+        self.committed(volume, head, pack);
+        // The replicator takes a local commit for the only head.
+        if let Some(services) = self.0.upgrade()
+            && services
+                .volumes
+                .get(volume)
+                .is_some_and(|it| it.view().heads.len() > 1)
+        {
+            services
+                .replication
+                .send(ReplicatorMessage::Opened(volume.clone(), Vec::new()));
         }
     }
 

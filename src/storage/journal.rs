@@ -17,5 +17,5 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-pub use entry::{HeadRecord, JournalEntry, JournalPatch};
+pub use entry::{HeadRecord, JournalEntry, JournalPatch, ProposalRecord, ProposalTerms};
 pub use log::{Journal, JournalError, RecoveredJournal};

@@ -5,7 +5,7 @@ use super::view::View;
 use super::worker::{VolumeWorker, reply_to};
 use super::writer::CommitWriter;
 use super::{Volume, VolumeResult, WorkerRequest};
-use crate::base::clock;
+
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::model::merge::view::TOKEN_TRAILER;
@@ -48,11 +48,25 @@ impl Volume {
         &self,
         make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
-        self.lock().end_waits_for_client(&VolumePath::default());
-        let done = self.run_on_worker(move |w| {
-            w.commit(false)?;
-            w.commit_changes(None, make)
-        })?;
+        self.apply_changes_at(VolumePath::ROOT, make)
+    }
+
+    /// Like [`Self::apply_changes`], for changes that reach no ordered directory away from `path`.
+    ///
+    /// # Errors
+    /// See [`Self::apply_changes`]. Also fails if the voters of an ordered directory do not accept.
+    pub fn apply_changes_at<T: Send + 'static, E: Send + 'static>(
+        &self,
+        path: &VolumePath,
+        make: impl ChangeMaker<T, E> + Send + 'static,
+    ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
+        self.lock().end_waits_for_client(VolumePath::ROOT);
+        let done = self
+            .ordered()
+            .commit_with(self.ordered().leases_around(path), move |w| {
+                w.commit(false)?;
+                w.commit_changes(None, make)
+            });
         // The caller is likely to read the mount next, and must see the changes.
         self.wait_for_invalidations();
         done
@@ -118,7 +132,7 @@ impl VolumeWorker<'_> {
         make: impl ChangeMaker<T, E>,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         let v = self.volume;
-        let base = v.view();
+        let base = self.base_view();
         let stage = &base.new_stage();
         let mut made = match make(&base, stage, &mut || v.lock().allocate_file_id()) {
             Ok(made) => made,
@@ -136,7 +150,7 @@ impl VolumeWorker<'_> {
             author: &author,
             ..v.store.commit_context()
         };
-        let (stamp, births) = v.lock().counters.take_stamp(&base.heads, clock::now_ms());
+        let (stamp, births) = self.take_stamp(&base);
         let request = CommitRequest {
             stamp,
             births,

@@ -253,7 +253,7 @@ impl JournalCoverage {
 }
 
 /// A commit that is safely on disk, and the resulting view.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct DurableCommit {
     /// The view with the commit as the only head.
     pub view: View,

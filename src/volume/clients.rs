@@ -35,10 +35,16 @@ impl Volume {
         }
         table.waiting.last_flush_ms = clock::now_ms();
         drop(table);
+        let withdrawals = self.leases.withdrawal_count();
+        super::databases::await_transactions(self);
         self.run_on_worker(|worker| {
             worker.commit_open_files()?;
             worker.flush_held()
-        })?
+        })??;
+        match self.ordered().leases_around(path).is_empty() {
+            true => Ok(()),
+            false => self.leases.await_voters(withdrawals),
+        }
     }
 
     /// Returns for each path the size above which a file there is stored in chunks. Reads each
@@ -64,13 +70,15 @@ impl Volume {
     /// See [`Volume::apply_changes`].
     pub fn apply_client_changes<T: Send + 'static, E: Send + 'static>(
         &self,
-        author: String,
+        (author, mode): (String, super::ordered::CommitMode),
         make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, View), E>> {
         let done = self.run_on_worker(move |w| {
             w.commit_prehashed()?;
-            let made = w.commit_changes(Some(author), make)?;
-            VolumeResult::Ok(made.map(|(output, _)| (output, w.volume.view())))
+            w.in_mode(mode, |w| {
+                let made = w.commit_changes(Some(author), make)?;
+                VolumeResult::Ok(made.map(|(output, _)| (output, w.base_view())))
+            })
         })??;
         self.journal.sync(self.journal.last())?;
         self.wait_for_invalidations();

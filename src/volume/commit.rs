@@ -7,7 +7,7 @@
 
 mod snapshot;
 
-pub(super) use snapshot::take_batch;
+pub(super) use snapshot::{CommitBranch, take_batch};
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::{Discriminant, discriminant};
@@ -92,6 +92,8 @@ pub(super) struct CommitBatch {
     /// A remote version took over the name of a file during a local write, so the whole view
     /// must be compared with the table after the batch.
     pub(super) detached: bool,
+    /// For a batch of changes in ordered directories, their leases.
+    pub(super) leases: BTreeSet<crate::base::id::LeaseId>,
 }
 
 impl CommitBatch {
@@ -405,7 +407,7 @@ fn commit_message(batch: &CommitBatch, is_first: bool) -> String {
     }
 }
 
-/// Updates the inode table after a batch has become durable.
+/// Updates the inode table after a batch has become durable. The caller moves the view.
 pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: &BatchResult) {
     table.has_batch_in_flight = false;
     for w in &batch.written {
@@ -430,8 +432,7 @@ pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: 
             table.stale.insert((*ino, name.clone()));
         }
     }
-    table.view = done.durable.view.clone();
-    table.last_committed = Some(done.durable.record.clone());
+
     // The view now contains the committed names, so the table need not override the view.
     let is_committed = |n: &u64, _: &mut _| !batch.held_entries.contains(n);
     let committed = Vec::from_iter(table.overrides.extract_if(..=batch.upto, is_committed));

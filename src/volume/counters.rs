@@ -2,6 +2,7 @@
 
 use super::view::HeadInfo;
 use crate::base::id::{BranchId, FileId};
+use crate::base::stamp::Dot;
 use crate::base::stamp::{Hlc, Stamp};
 
 /// Counters of the branch written by the current run of a node.
@@ -17,15 +18,19 @@ pub struct BranchCounters {
     pub births: u64,
     /// The latest clock reading seen or made.
     pub hlc: Hlc,
+    /// The branch for ordered directories, and the number of its commits.
+    pub ordered: Dot,
 }
 
 impl BranchCounters {
     /// Returns the counters for a new branch, with an id derived from `random`.
     #[must_use]
     pub fn begin(random: u64) -> Self {
+        // The top bit is reserved for ids derived from hashes.
+        let branch = BranchId(random >> 1 | 1);
         Self {
-            // The top bit is reserved for ids derived from hashes.
-            branch: BranchId(random >> 1 | 1),
+            branch,
+            ordered: start_after(branch),
             seq: 0,
             births: 0,
             hlc: Hlc::default(),
@@ -45,7 +50,31 @@ impl BranchCounters {
     /// Marks a stamp as used, even if the commit later fails.
     pub fn consume_stamp(&mut self, stamp: Stamp) {
         self.hlc = self.hlc.max(stamp.hlc);
-        self.seq = stamp.seq;
+        match stamp.branch == self.branch {
+            true => self.seq = stamp.seq,
+            false => self.ordered = stamp.dot(),
+        }
+    }
+
+    /// Like [`Self::peek_stamp`], on the branch for ordered directories.
+    #[must_use]
+    pub fn peek_ordered_stamp(&self, wall_ms: u64) -> Stamp {
+        Stamp {
+            branch: self.ordered.branch,
+            seq: self.ordered.seq + 1,
+            ..self.peek_stamp(wall_ms)
+        }
+    }
+
+    /// Leaves a branch whose last commits were set aside. A later number there would claim to contain them.
+    pub fn begin_ordered_branch(&mut self) {
+        self.ordered = start_after(self.ordered.branch);
+    }
+
+    /// Returns whether this run writes a branch.
+    #[must_use]
+    pub fn is_own(&self, branch: BranchId) -> bool {
+        branch == self.branch || branch == self.ordered.branch
     }
 
     /// Consumes the stamp for a commit on `heads`. Also returns the number of allocated file ids.
@@ -69,5 +98,18 @@ impl BranchCounters {
             branch: self.branch.0,
             n: self.births,
         }
+    }
+}
+
+/// Derives a further branch, so that a repeated recovery makes the same commit.
+fn start_after(branch: BranchId) -> Dot {
+    let mut bytes = [0; 8];
+    blake3::Hasher::new()
+        .update(&branch.0.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut bytes);
+    Dot {
+        branch: BranchId(u64::from_le_bytes(bytes) >> 1 | 1),
+        seq: 0,
     }
 }

@@ -150,9 +150,10 @@ impl VolumeWorker<'_> {
         let (base, mut stale) = (volume.view(), Vec::new());
         let mut table = volume.lock();
         done.install(&mut table, counters);
+        let shown = table.view.clone();
         volume.reconcile_views(
             &mut table,
-            (&base, &done.view),
+            (&base, &shown),
             ChangeOrigin::Elsewhere,
             &mut stale,
         )?;

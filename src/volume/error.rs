@@ -59,6 +59,21 @@ pub enum VolumeError {
     /// The operation would move or link an entry between local and replicated paths.
     #[error("one path stays on this node and the other is replicated")]
     CrossesLocalBorder,
+    /// The operation would move or link an entry into or out of an ordered directory.
+    #[error("only one of the paths lies in the ordered directory")]
+    CrossesOrderedBorder,
+    /// A lock or a change in an ordered directory failed.
+    #[error(transparent)]
+    Lease(#[from] crate::model::lease::LeaseRefusal),
+    /// A commit changes ordered directories whose leases the caller has not taken.
+    #[error("the change reaches into an ordered directory")]
+    NeedsLeases(std::collections::BTreeSet<crate::base::id::LeaseId>),
+    /// A commit breaks a rule of ordered directories, as the text says.
+    #[error("{0}")]
+    BreaksOrder(String),
+    /// The node cannot keep a further lock.
+    #[error("no locks are available")]
+    TooManyLocks,
     /// An operation on a local path failed. The calling program gets the same errno.
     #[error("local path: {0}")]
     Local(#[source] std::io::Error),
@@ -141,6 +156,9 @@ impl VolumeError {
             Self::Stopped => Self::Stopped,
             Self::ReadOnly => Self::ReadOnly,
             Self::Busy(why) => Self::Busy(why),
+            Self::Lease(refusal) => Self::Lease(refusal.clone()),
+            Self::BreaksOrder(why) => Self::BreaksOrder(why.clone()),
+            Self::NeedsLeases(leases) => Self::NeedsLeases(leases.clone()),
             full if full.is_full() => Self::Io(std::io::ErrorKind::StorageFull.into()),
             other => Self::Io(std::io::Error::other(other.to_string())),
         }

@@ -10,11 +10,11 @@ use super::export::read_pointer;
 use super::publish::PublishOutcome;
 use super::push::ReceiverSession;
 use super::view::View;
-use super::worker::{VolumeWorker, reply_to};
+use super::worker::VolumeWorker;
 use super::writer::CommitWriter;
 use super::{
     ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, UpstreamRewrite, Volume,
-    VolumeResult, WorkerRequest,
+    VolumeResult,
 };
 use crate::base::id::{FileId, Oid};
 use crate::base::metrics::{OperationLabel, OperationTimer};
@@ -115,12 +115,10 @@ impl Volume {
         self.repo.refresh();
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;
-        let verdicts = self.call_worker(|reply| {
-            WorkerRequest::run(move |worker| {
-                let _timer = OperationTimer::start(OperationLabel::Volume("push"));
-                reply_to(&reply, worker.push_session().push(&updates, atomic));
-            })
-        })??;
+        let verdicts = self.ordered().commit_anywhere(move |worker| {
+            let _timer = OperationTimer::start(OperationLabel::Volume("push"));
+            worker.push_session().push(&updates, atomic)
+        })?;
         // The pusher may look at the folder as soon as git returns.
         self.wait_for_invalidations();
         Ok(verdicts)
@@ -134,8 +132,9 @@ impl Volume {
         let branch = branch.to_owned();
         // The history of the previous default becomes visible, so it must leak no ignored file.
         self.publish_main()?;
-        let verdict =
-            self.run_on_worker(move |worker| worker.push_session().switch_default(&branch))?;
+        let verdict = self
+            .ordered()
+            .commit_anywhere(move |worker| worker.push_session().switch_default(&branch));
         self.wait_for_invalidations();
         verdict
     }
@@ -156,7 +155,7 @@ impl Volume {
     pub fn promote_pointers_in_folder(&self) -> VolumeResult<()> {
         let before = self.view();
         let mut files = self.pointer_files(&before)?;
-        self.run_on_worker(move |worker| {
+        self.ordered().commit_anywhere(move |worker| {
             worker.commit(false)?;
             let (v, mut changed) = (worker.volume, HashSet::new());
             v.store
@@ -165,7 +164,7 @@ impl Volume {
                 })?;
             files.retain(|(id, _, _)| !changed.contains(id));
             worker.promote_files(&files)
-        })??;
+        })?;
         self.wait_for_invalidations();
         Ok(())
     }

@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{VolumeError, if_present};
 use super::inode::{InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::{ForgottenInode, InodeTable};
+use super::ordered::proposal::PendingProposal;
 use super::overlay_file::{OverlayFile, OverlayTimes};
 use super::preview_table::FilePreview;
 use super::recover::restore_objects;
@@ -214,8 +215,13 @@ impl Volume {
             JournalEntry::Committed(c) => Some(c.clone()),
             _ => None,
         });
+        let context = self.store.commit_context();
+        let proposal = PendingProposal::recover(&context, &found.entries, &view)?;
+        let view = (proposal.as_ref())
+            .map_or_else(|| Ok(view.clone()), |it| it.shown_view(&context, &view))?;
         let mut table = self.lock();
         table.counters.observe_heads(&view.heads);
+        table.inherit_proposal(proposal);
         self.journal()
             .append(&JournalEntry::Started(table.counters.branch))?;
         table.view = view;
@@ -277,7 +283,19 @@ impl VolumeWorker<'_> {
         }
         let mut to = BufWriter::new(File::create(v.dir().join(FILE))?);
         let table = v.lock();
-        let heads = table.view.heads.iter();
+        // The next process would take these files and locks for sound ones.
+        if !table
+            .ordered
+            .revoked
+            .iter()
+            .all(|it| table.inodes.get(it).is_none_or(|it| it.opens == 0))
+            || table.locks.all().any(|it| table.locks.are_lost(it.0))
+        {
+            return Err(VolumeError::Busy(
+                "a program still uses a file whose lease this node has lost",
+            ));
+        }
+        let heads = table.shared_view().heads.iter();
         let heads = heads.map(|h| <[u8; 20]>::try_from(h.id.as_slice()).unwrap_or([0; 20]));
         let head = InodeTableHeader {
             heads: heads.collect(),

@@ -236,7 +236,7 @@ impl Volume {
     }
 
     fn parse_ignore_file(&self, content: &InodeContent) -> VolumeResult<Arc<Vec<Pattern>>> {
-        if content.len() > FILE_BYTES_MAX.into() {
+        if content.len() > u64::from(FILE_BYTES_MAX) {
             tracing::warn!("cannot create entries below a .cellfsignore of more than 1 MiB");
             return Err(VolumeError::TooLarge(FILE_BYTES_MAX.into()));
         }

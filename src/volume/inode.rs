@@ -292,6 +292,9 @@ pub struct VolumeInode {
     pub passthrough: Option<Box<PassthroughState>>,
     /// State of the kernel's page cache.
     pub pages: PageCacheState,
+    /// In an ordered directory, the lease that a change needs.
+    #[serde(skip)]
+    pub lease: Option<crate::base::id::LeaseId>,
     /// Set while the content has uncommitted writes.
     #[serde(skip)]
     pub dirty: Option<DirtyState>,
@@ -328,6 +331,7 @@ impl VolumeInode {
             data: InodeContent::None,
             passthrough: None,
             pages: PageCacheState::None,
+            lease: None,
             dirty: None,
             is_new: false,
             removed: false,

@@ -22,6 +22,7 @@ use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
 use super::settle::FinishedWrites;
 use super::view::View;
+use crate::base::id::LeaseId;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
@@ -90,6 +91,8 @@ pub struct PendingChange {
     pub entry: u64,
     /// The change.
     pub change: RecordChange,
+    /// The lease, if the change is in an ordered directory.
+    pub lease: Option<LeaseId>,
 }
 
 /// An entry in a directory listing.
@@ -108,7 +111,7 @@ pub struct ListedEntry {
 /// The inodes and uncommitted changes of a volume. See the module documentation.
 #[derive(Debug)]
 pub struct InodeTable {
-    /// The current view, identical on every node with the same heads.
+    /// What the folders show: the shared view, and the commits that wait for the voters.
     pub view: View,
     /// Inodes by number.
     pub inodes: InodeMap,
@@ -157,6 +160,10 @@ pub struct InodeTable {
     pub(super) next_ino: InodeNumber,
     pub(super) growth: GrowthChecks,
     pub(super) previews: PreviewTable,
+    /// The locks of programs.
+    pub locks: super::locks::LockTable,
+    pub(super) databases: super::databases::DatabaseTable,
+    pub(super) ordered: super::ordered::OrderedState,
 }
 
 /// The file that last occupied a vacated name.
@@ -228,6 +235,9 @@ impl InodeTable {
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
             previews: PreviewTable::default(),
+            locks: Default::default(),
+            databases: Default::default(),
+            ordered: Default::default(),
         };
         table.inodes.insert(ROOT_INO, root_inode());
         table.by_id.insert(FileId::ROOT, ROOT_INO);
@@ -322,12 +332,21 @@ impl InodeTable {
     }
 
     /// Records changes of a journal entry for the next commit.
-    pub fn queue_changes(&mut self, entry: u64, changes: impl IntoIterator<Item = RecordChange>) {
+    pub fn queue_changes(
+        &mut self,
+        entry: u64,
+        lease: Option<LeaseId>,
+        changes: Vec<RecordChange>,
+    ) {
         for change in changes {
             if let RecordChange::Write { id, .. } = &change {
                 self.rewritten.insert(*id);
             }
-            self.pending.push(PendingChange { entry, change });
+            self.pending.push(PendingChange {
+                entry,
+                change,
+                lease,
+            });
         }
     }
 
@@ -399,6 +418,7 @@ impl InodeTable {
                 self.by_id.remove(&id);
             }
             self.save_forgotten(&gone);
+            self.ordered.revoked.remove(&at);
             for o in &gone.other_names {
                 self.remove_child(o.dir, &o.name, at);
                 self.drop_if_idle(o.dir);
@@ -525,6 +545,11 @@ impl InodeTable {
         let inos = self.dirty.iter().chain(&self.committing);
         all.extend(inos.filter_map(|i| Some(self.inodes.get(i)?.id())));
         all.len()
+            + self
+                .ordered
+                .proposal
+                .as_ref()
+                .map_or(0, |it| it.commits.len())
     }
 }
 

@@ -32,6 +32,7 @@ impl VolumeWorker<'_> {
         let needed = table.first_uncommitted_entry().min(waiting).min(last + 1);
         let branch = table.counters.branch;
         let mut preamble = recover::segment_preamble(branch, view, table.last_committed.as_ref());
+        preamble.extend(table.proposal_entry());
         let bound = Volume::current_bindings(&table);
         preamble.extend((!bound.is_empty()).then_some(JournalEntry::Op(bound)));
         (needed, preamble)

@@ -57,6 +57,9 @@ impl InodeTable {
         dir: &VolumeInode,
         name: &EntryName,
     ) -> VolumeResult<Option<VisibleEntry>> {
+        if self.is_foreign_sidecar(dir.ino, name) {
+            return Ok(None);
+        }
         let src = RecordStore::new(&*self.view.stage, cx.cache);
         Ok(visible::lookup(src, &self.view.state, &dir.shown.dirs, name)?.and_then(in_folder))
     }
@@ -114,7 +117,8 @@ impl InodeTable {
         let src = RecordStore::new(&*self.view.stage, cx.cache);
         let mut out = BTreeMap::new();
         let entries = visible::list(src, &self.view.state, &d.shown.dirs)?;
-        for s in entries.into_iter().filter_map(in_folder) {
+        let entries = entries.into_iter().filter_map(in_folder);
+        for s in entries.filter(|it| !self.is_foreign_sidecar(dir, &it.name)) {
             out.insert(s.name.clone(), (s.kind, None, Some(s)));
         }
         // The table's entries take precedence over the view.
@@ -174,9 +178,11 @@ impl InodeTable {
                 ino
             }
         };
+        let lease = self.lease_at(dir, &name, s.kind);
         if let Some(i) = self.inodes.get_mut(&ino) {
             i.update_from_view(s);
             i.place = Some((dir, name.clone()));
+            i.lease = lease;
         }
         if let Some(d) = self.inodes.get_mut(&dir) {
             d.children.insert(name, ChildEntry::Bound { ino, since: 0 });
@@ -383,6 +389,7 @@ impl InodeTable {
             i.unbind(dir, name);
             if i.place.is_none() {
                 i.link_count = 0;
+                self.locks.note_replaced(ino);
             }
         }
         if let Some(d) = self.inodes.get_mut(&dir) {

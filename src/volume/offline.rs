@@ -34,6 +34,7 @@ use crate::model::record::{RecordStore, git_commit};
 use crate::storage::chunk::cut;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
+use crate::storage::journal::ProposalRecord;
 use crate::storage::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
 use crate::volume::counters::BranchCounters;
 
@@ -381,7 +382,8 @@ fn detach_lost_content(
                 let about_files = patches.iter_mut().filter_map(|it| Some((it.id()?, it)));
                 waiting.extend(about_files.map(|(id, patch)| (*number, id, patch)));
             }
-            JournalEntry::Committed(commit) => {
+            JournalEntry::Committed(commit)
+            | JournalEntry::Proposed(ProposalRecord { head: commit, .. }) => {
                 let held: HashSet<_> = commit.held.iter().collect();
                 waiting.retain(|(number, id, _)| *number > commit.upto || held.contains(id));
             }

@@ -43,6 +43,12 @@ impl Volume {
         else {
             return Ok(None);
         };
+        // A preview would show a database without its journal, or a change that no voter has accepted.
+        let is_database = (inode.place.as_ref())
+            .is_some_and(|(dir, name)| table.database_at(*dir, name).is_some());
+        if is_database || inode.lease.is_some() {
+            return Ok(None);
+        }
         // During a commit, the inode has the new dot but still the old manifest.
         if inode.writers > 0 || inode.is_new || table.committing.contains(&ino) {
             return Ok(None);

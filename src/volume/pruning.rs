@@ -88,8 +88,15 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
     pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
-        let done =
-            self.run_on_worker(move |it| it.volume.remover.commit_purge(it, &selection, &plan))?;
+        let commit =
+            move |it: &mut VolumeWorker<'_>| it.volume.remover.commit_purge(it, &selection, &plan);
+        // Nodes apply a purge as it arrives, so it cannot wait for the voters.
+        let done = self.ordered().commit_with(BTreeSet::new(), commit).map_err(|error| match error {
+            VolumeError::NeedsLeases(_) => VolumeError::BreaksOrder(
+                "the purge would remove a current file of an ordered directory; delete or replace that file first".to_owned(),
+            ),
+            other => other,
+        });
         self.wait_for_invalidations();
         done
     }
@@ -210,6 +217,7 @@ impl VolumeWorker<'_> {
         }
         let large = [known(), volume.retained_files()].concat();
         let tips = prune.mark_rest(&view, &large, || volume.used_contents())?;
+        prune.mark_proposals(&volume.ordered().proposed_heads())?;
         self.flush_held()?;
         prune.pack_rest()?;
         (volume.ref_files).settle(&view, &tips, |id| prune.keeps(id))?;

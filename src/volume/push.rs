@@ -184,9 +184,11 @@ impl ReceiverSession<'_> {
             self.import(branch, view, stage, &mut commit, &mut ref_changes)?;
         }
         commit.apply_to_state(&self.store.commit_context(), view, stage, &ref_changes)?;
+        let dot = commit.stamp.dot();
         self.writer.install(view, stage, commit)?;
         // The push is durable. If the ref files fail now, the next git request writes them.
         if self.writer.flush_held_or_warn()
+            && self.store.view().contains(&[dot])
             && let Some(branch) = branch
         {
             self.show_pushed_commit(branch.commit);

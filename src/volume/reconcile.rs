@@ -11,6 +11,7 @@ use super::growth::GrowthOutcome;
 use super::inode::{ChildEntry, InodeNumber, ROOT_INO};
 use super::inode_table::{CacheInvalidation, InodeTable};
 use super::name_change::NameChange;
+use super::ordered::refresh;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::name::EntryName;
@@ -38,6 +39,7 @@ impl Volume {
     ) -> VolumeResult<()> {
         self.end_previews(table, Instant::now(), stale)?;
         let waiting: Vec<_> = table.stale.drain().collect();
+        let refreshed = refresh::refresh_content(self, table, (from, to), stale)?;
         // The diff needs the derived objects of the two views.
         let both = LayeredStore::new(from.stage.clone(), to.stage.clone());
         let known = |id| table.by_id.contains_key(&id);
@@ -90,7 +92,7 @@ impl Volume {
             }
             stale.push(CacheInvalidation::Content { ino: dir });
         }
-        Ok(())
+        refresh::follow_moves(self, table, refreshed)
     }
 
     /// Brings the names that could not follow the view earlier up to date.
@@ -111,6 +113,10 @@ impl Volume {
         now: Option<&VisibleEntry>,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<Option<NameChange>> {
+        if let Some(database) = table.database_at(dir, name) {
+            table.stale.extend([(dir, name.clone()), (dir, database)]);
+            return Ok(None);
+        }
         let bound = table.bound_inode(dir, name);
         let before = bound.and_then(|ino| Some(&table.inodes.get(&ino)?.shown));
         let change = NameChange::between((dir, name), bound, before, now);

@@ -4,6 +4,7 @@
 //! restarted node shows the writes up to the crash. [`replay`] holds the logic and is shared with
 //! the simulator; the rest of the module handles the disk.
 
+mod proposals;
 pub(super) mod temporary;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -16,22 +17,26 @@ use super::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use super::error::VolumeError;
 use super::inode::{InodeContent, PassthroughBinding};
 use super::inode_table::InodeTable;
+use super::ordered::proposal::PendingProposal;
 use super::overlay_file::OverlayFile;
 use super::paths::new_place;
 use super::ref_files::HEAD_REF_DIRS;
 use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, derive, large};
+use crate::base::id::LeaseId;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::base::{clock, durable};
 use crate::model::record::change::{MetadataUpdate, RecordChange};
+use crate::model::record::commit::join_seen;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::manifest;
 use crate::storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::storage::git::repo::BareRepo;
 use crate::storage::git::{closure, incoming};
+use crate::storage::journal::ProposalRecord;
 use crate::storage::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
 use crate::volume::counters::BranchCounters;
 
@@ -57,13 +62,17 @@ pub struct ReplayResult {
     pub committed: Option<HeadRecord>,
     /// Number of files whose content recovery committed, or `None` if no commit was needed.
     pub recovered_files: Option<usize>,
+    /// The commits that wait for the voters, and what the folders show with them.
+    pub proposal: Option<(PendingProposal, View)>,
 }
 
 impl ReplayResult {
     /// Makes the inode table continue from the recovered state.
     pub(super) fn install(&self, table: &mut InodeTable, counters: BranchCounters) {
         table.counters = counters;
-        table.view = self.view.clone();
+        let (proposal, shown) = self.proposal.clone().unzip();
+        table.view = shown.unwrap_or_else(|| self.view.clone());
+        table.inherit_proposal(proposal);
         table.last_committed.clone_from(&self.committed);
     }
 }
@@ -86,7 +95,14 @@ pub fn replay(
     let heads = known_heads(context, &found)?;
     let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
     counters.observe_heads(&view.heads);
-    let mut tail = JournalTail::read(&*view.stage, &found, now_ns)?;
+    let earlier = PendingProposal::recover(context, found.entries, &view)?;
+    let heads = view
+        .heads
+        .iter()
+        .chain(earlier.iter().flat_map(|it| it.tip.heads.iter()));
+    let seen = join_seen(heads.map(|it| it.seen.as_slice()));
+    let mut tail = JournalTail::read(&*view.stage, &found, now_ns, &seen)?;
+    let mut ordered = tail.split_off_ordered();
     let committed = tail.committed.take();
     context
         .disk
@@ -96,15 +112,23 @@ pub fn replay(
         view,
         committed,
         recovered_files: None,
+        proposal: None,
     };
-
-    while let Some(batch) = tail.next_batch(counters, wall_ms) {
+    while let Some(mut batch) = tail.next_batch(counters, wall_ms) {
+        batch.held = ordered.leases.keys().copied().collect();
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);
         done.view = made.durable.view;
         done.committed = Some(made.durable.record);
         *done.recovered_files.get_or_insert(0) += batch.written.len();
     }
+    let replay = proposals::ProposalReplay {
+        context,
+        shared: &done.view,
+        keep,
+        wall_ms,
+    };
+    done.proposal = replay.run(earlier, &mut ordered, counters)?;
     Ok(done)
 }
 
@@ -198,7 +222,8 @@ fn restart_journal(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()
     }
     let table = volume.lock();
     let last = table.last_committed.as_ref();
-    let opening = segment_preamble(table.counters.branch, &table.view, last);
+    let mut opening = segment_preamble(table.counters.branch, table.shared_view(), last);
+    opening.extend(table.proposal_entry());
     drop(table);
     match volume.journal().restart(opening) {
         // Entries appended after the damage would not be replayed.
@@ -354,7 +379,7 @@ pub(super) fn uncommitted_files(
     objs: &dyn ObjectStore,
     found: &ReplayInput<'_>,
 ) -> VolumeResult<Vec<(FileId, Option<EntryName>, InodeContent)>> {
-    let tail = JournalTail::read(objs, found, 0)?;
+    let tail = JournalTail::read(objs, found, 0, &[])?;
     let placed = tail.changes.iter().filter_map(new_place);
     let mut names: HashMap<_, _> = placed.map(|(id, (_, name))| (id, name.clone())).collect();
     let files = tail.files.into_iter().chain(tail.later);
@@ -384,24 +409,38 @@ struct JournalTail {
     unbound: HashMap<(u64, FileId), Vec<PassthroughBinding>>,
     /// Further versions of the files in `files`. Every version needs a separate commit.
     later: Vec<(FileId, RecoveredFile)>,
+    /// The files in ordered directories.
+    leases: BTreeMap<FileId, LeaseId>,
     last: u64,
     now_ns: i64,
 }
 
 impl JournalTail {
-    fn read(objs: &dyn ObjectStore, found: &ReplayInput<'_>, now_ns: i64) -> VolumeResult<Self> {
+    /// `seen` is the version vector of all durable commits, including the proposed ones.
+    fn read(
+        objs: &dyn ObjectStore,
+        found: &ReplayInput<'_>,
+        now_ns: i64,
+        seen: &[(BranchId, u64)],
+    ) -> VolumeResult<Self> {
         let mut tail = Self {
             now_ns,
             ..Self::default()
         };
         // Process entries in order: a file held back from a commit may be in the next commit.
         let mut waiting: Vec<(u64, &JournalPatch)> = Vec::new();
+        let mut ordered_entries = HashMap::new();
         for (n, e) in found.entries {
             tail.last = *n;
             match e {
                 JournalEntry::Op(patches) => {
                     for p in patches {
-                        if !tail.track_binding(*n, p) {
+                        if let JournalPatch::Ordered { lease, branch } = p {
+                            let durable =
+                                seen.iter().find(|it| it.0 == *branch).map_or(0, |it| it.1);
+                            tail.committed_seqs.insert(*branch, durable);
+                            ordered_entries.insert(*n, *lease);
+                        } else if !tail.track_binding(*n, p) {
                             waiting.push((*n, p));
                         }
                     }
@@ -411,22 +450,30 @@ impl JournalTail {
                 }
                 // After journal damage, a commit's objects may be missing. Treat the commit as
                 // never made.
-                JournalEntry::Committed(c) if !objs.has(&c.head)? => {
+                JournalEntry::Committed(c)
+                | JournalEntry::Proposed(ProposalRecord { head: c, .. })
+                    if !objs.has(&c.head)? =>
+                {
                     tracing::error!(head = %c.head, "skipping a head record whose commit is missing");
                 }
-                JournalEntry::Committed(c) => {
+                JournalEntry::Committed(c)
+                | JournalEntry::Proposed(ProposalRecord { head: c, .. }) => {
                     let held: HashSet<FileId> = c.held.iter().copied().collect();
                     waiting.retain(|(n, p)| {
                         *n > c.upto || p.id().is_some_and(|id| held.contains(&id))
                     });
                     let seq = tail.committed_seqs.entry(c.stamp.branch).or_default();
                     *seq = c.stamp.seq.max(*seq);
-                    tail.committed = Some(c.clone());
+                    if matches!(e, JournalEntry::Committed(_)) {
+                        tail.committed = Some(c.clone());
+                    }
                 }
-                JournalEntry::Admitted(_) | JournalEntry::Objects(_) => {}
+                JournalEntry::Admitted(_) | JournalEntry::Objects(_) | JournalEntry::Withdrawn => {}
             }
         }
         for (n, p) in waiting {
+            tail.leases
+                .extend(p.id().zip(ordered_entries.get(&n).copied()));
             tail.apply_patch(objs, found.overlay, n, p.clone())?;
         }
         for (number, binding) in std::mem::take(&mut tail.bound) {
@@ -622,7 +669,9 @@ impl JournalTail {
                     b.use_overlay(overlay, file);
                 }
             }
-            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => {}
+            JournalPatch::Bind { .. }
+            | JournalPatch::Unbind { .. }
+            | JournalPatch::Ordered { .. } => {}
         }
         Ok(())
     }

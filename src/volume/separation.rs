@@ -8,20 +8,26 @@ use super::ancestry::RecordFinder;
 use super::blobs::copy_range;
 use super::chain::{self, CommitRequest, DurableCommit};
 use super::commit::{CommitBatch, WriteBase};
+use super::ordered::scope::LeaseResolver;
+use super::paths::ParentAndName;
 use super::view::View;
 use super::{Volume, VolumeResult, large};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
+use crate::model::merge::databases::{self, PairingPlan};
 use crate::model::merge::intent::{IntentContext, TypedBlob};
 use crate::model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use crate::model::merge::similarity::{self, WriteMethod};
+use crate::model::merge::visible::UnifiedDirCache;
 use crate::model::record::RecordResult;
 use crate::model::record::change::RecordChange;
 use crate::model::record::commit::{RecordCommit, has_seen};
+use crate::model::record::model::Record;
 use crate::model::record::model::{FileKind, FileLocation, FileVersion};
 use crate::storage::chunk::{ChunkRef, manifest};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use std::collections::BTreeSet;
 
 /// Files are compared by their first bytes up to this length, and longer ones by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
@@ -43,11 +49,26 @@ impl Volume {
                     .any(|h| has_seen(&h.seen, c.stamp.dot()) && has_seen(&h.seen, l.stamp.dot())),
                 _ => true,
             };
-        let mut records = Vec::new();
+        let (mut records, mut databases) = (Vec::new(), BTreeSet::new());
+        // A sidecar that the base has had all along can meet a newer database too.
+        for head in view
+            .heads
+            .iter()
+            .filter(|head| view.heads.len() > 1 && !base.heads.contains(head))
+        {
+            self.source(view).visit_changed(
+                [head.state.ids, view.state.ids],
+                |_, _, record: Option<&Record>| {
+                    databases.extend(record.and_then(database_of));
+                    Ok(())
+                },
+            )?;
+        }
         self.store
             .visit_changed_records(Some(base), view, |_, _, record| {
                 let joined = record.filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)));
                 records.extend(joined.cloned());
+                databases.extend(record.and_then(database_of));
             })?;
         let mut plan = self.begin_separation(view);
         for record in &records {
@@ -57,7 +78,7 @@ impl Volume {
                 }
             }
         }
-        self.commit_separation(view, &plan.into_changes())
+        self.commit_separation(view, plan.into_changes(), databases)
     }
 
     /// Separates what `batch` wrote into files that another node moved while they were open.
@@ -66,28 +87,72 @@ impl Volume {
         batch: &CommitBatch,
         view: &View,
     ) -> VolumeResult<Option<DurableCommit>> {
-        let mut plan = self.begin_separation(view);
+        let (mut plan, mut databases) = (self.begin_separation(view), BTreeSet::new());
         for written in &batch.written {
+            if let Some(place) = view.state.name_entry(self.source(view), written.id)? {
+                let name = databases::database_name(&place.name).unwrap_or(place.name);
+                databases.insert((place.parent, name));
+            }
             if let WriteBase::Shown(opened) = &written.base {
                 plan.add_local_write(opened, batch.stamp.dot())?;
             }
         }
-        self.commit_separation(view, &plan.into_changes())
+        self.commit_separation(view, plan.into_changes(), databases)
     }
 
     fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
+        let (at, evidence) = self.gather_evidence(view);
+        SeparationPlan::new(at, evidence)
+    }
+
+    fn gather_evidence<'a>(&'a self, view: &'a View) -> (IntentContext<'a>, VolumeEvidence<'a>) {
         let mut records = RecordFinder::default();
         records.add_heads(&view.heads);
         let (volume, src, state) = (self, self.source(view), &view.state);
-        let evidence = VolumeEvidence { volume, records };
-        SeparationPlan::new(IntentContext { src, state }, evidence)
+        (
+            IntentContext { src, state },
+            VolumeEvidence { volume, records },
+        )
+    }
+
+    /// Plans the moves of the sidecars that stand beside another version of one of `databases`.
+    fn pair_databases(
+        &self,
+        view: &View,
+        databases: BTreeSet<ParentAndName>,
+    ) -> VolumeResult<Vec<RecordChange>> {
+        let (at, evidence) = self.gather_evidence(view);
+        let (mut plan, mut unified, mut seen) = (
+            PairingPlan::new(at, evidence),
+            UnifiedDirCache::default(),
+            BTreeSet::new(),
+        );
+        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        for (dir, name) in databases {
+            let dirs = unified.ids(at.src, at.state, dir)?;
+            if leases.lease_of_directory(dir)?.is_none()
+                && seen.insert((dirs.clone(), name.clone()))
+            {
+                plan.add(&dirs, &name)?;
+            }
+        }
+        Ok(plan.into_changes())
     }
 
     fn commit_separation(
         &self,
         view: &View,
-        changes: &[RecordChange],
+        mut changes: Vec<RecordChange>,
+        databases: BTreeSet<ParentAndName>,
     ) -> VolumeResult<Option<DurableCommit>> {
+        let message = match changes.is_empty() {
+            true => "keep each database with its own journal\n",
+            false => "keep a moved file and the file written at its old name\n",
+        };
+        if !databases.is_empty() {
+            changes.extend(self.pair_databases(view, databases)?);
+        }
+        let changes = &changes;
         // The members that wrote the two files separate them too.
         if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
@@ -98,7 +163,7 @@ impl Volume {
             stamp,
             births,
             changes,
-            message: "keep a moved file and the file written at its old name\n",
+            message,
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
@@ -113,6 +178,12 @@ impl Volume {
         let mut get = |id: &Oid, kind| large::read_manifest_node(&*self.repo, id, kind);
         Ok(manifest::read(&self.manifest_head(head)?, &mut get)?.chunks)
     }
+}
+
+/// Returns the directory and the name of the database that a sidecar stands beside.
+fn database_of(record: &Record) -> Option<ParentAndName> {
+    let place = record.visible_location()?;
+    Some((place.parent, databases::database_name(&place.name)?))
 }
 
 /// Reads history and content for one plan. All lookups share a single walk back from the heads.

@@ -112,7 +112,7 @@ impl Volume {
         let table = self.table.try_lock().ok()?;
         let is_current =
             is_settled(&table) && table.written_files_in(&PathScope::new([path])).is_empty();
-        is_current.then(|| table.view.clone())
+        is_current.then(|| table.shared_view().clone())
     }
 
     /// Returns a view with all finished writes to `path`, as far as commits succeed.
@@ -195,7 +195,7 @@ impl Volume {
         Ok(are_closes_known)
     }
 
-    fn await_closes(&self) -> bool {
+    pub(super) fn await_closes(&self) -> bool {
         let deadline = Instant::now() + CLOSES_TIMEOUT;
         let sources = lock(&self.close_sources).clone();
         let mut mounts = sources.iter().filter_map(Weak::upgrade);

@@ -71,7 +71,7 @@ impl VolumeStore {
     }
 
     pub(super) fn view(&self) -> View {
-        lock(&self.table).view.clone()
+        lock(&self.table).shared_view().clone()
     }
 
     pub(super) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
@@ -114,11 +114,21 @@ impl VolumeStore {
     /// Returns the node that made a commit in the history of a view.
     #[must_use]
     pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
+        self.head_of(view, stamp.dot()).map(|it| it.node)
+    }
+
+    /// Returns a commit in the history of a view.
+    pub(super) fn head_of(
+        &self,
+        view: &View,
+        dot: crate::base::stamp::Dot,
+    ) -> Option<super::view::HeadInfo> {
         let id = HeadAncestry::new(self.repo.clone(), &view.heads)
-            .record_commit(stamp.dot())
+            .record_commit(dot)
             .ok()??;
-        let head = derive::read_head(self.source(view), id).ok()?;
-        (head.stamp.dot() == stamp.dot()).then_some(head.node)
+        derive::read_head(self.source(view), id)
+            .ok()
+            .filter(|it| it.stamp.dot() == dot)
     }
 
     /// Visits the old and the new form of the records that differ between `before` and `view`, or

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use super::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use super::chain::{self, JournalCoverage, PreparedCommit};
-use super::commit::{self, CommitBatch, CommitScope, WriteBase};
+use super::commit::{self, CommitBatch, CommitBranch, CommitScope, WriteBase};
 use super::error::VolumeError;
 use super::inode::InodeNumber;
+use super::ordered::CommitMode;
+use super::ordered::proposal::ProposingStorage;
 use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
 use super::view::View;
@@ -80,6 +82,8 @@ pub(super) struct VolumeWorker<'a> {
     pub(super) prehash: PrehashThread,
     /// When a fetch last caused a checkpoint commit, unless this node has committed since.
     pub(super) last_checkpoint: Option<Instant>,
+    /// The branch for the commits of the running job.
+    pub(super) mode: CommitMode,
 }
 
 /// Runs the worker until a stop request arrives or the channel closes.
@@ -97,6 +101,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         passthrough_polled_at: Instant::now(),
         prehash: PrehashThread::default(),
         last_checkpoint: None,
+        mode: CommitMode::default(),
     };
     let mut next: Option<WorkerRequest> = None;
     let (mut checked_at, mut worked) = (Instant::now(), Duration::ZERO);
@@ -154,7 +159,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                         Err(_) => break,
                     }
                 }
-                let done = w.admit_heads(&all).and_then(|()| volume.removals());
+                let done = w.admit_and_announce(&all).and_then(|()| volume.removals());
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
@@ -216,21 +221,51 @@ impl VolumeWorker<'_> {
         }
         self.release_old_overlays();
         self.volume.expire_previews(Instant::now());
+        let done = self.commit_branch((what, CommitBranch::Ordinary));
+        self.release_databases()?;
+        done?;
+        self.commit_ordered(what)?;
+        self.prehash.prehash_large_files(self.volume);
+        Ok(())
+    }
+
+    /// Adds the changes in ordered directories to the proposal.
+    pub(super) fn commit_ordered(&mut self, what: CommitScope) -> VolumeResult<()> {
+        if self.failed.is_none() && self.volume.lock().uncommitted_leases().is_empty() {
+            return Ok(());
+        }
+        self.commit_branch((what, CommitBranch::Ordered))
+    }
+
+    fn commit_branch(&mut self, (what, branch): (CommitScope, CommitBranch)) -> VolumeResult<()> {
         if let Some(b) = self.failed.take() {
             self.commit_batch(b)?;
         }
         for _ in 0..FLUSH_COMMITS_MAX {
-            let batch = commit::take_batch(self.volume, &mut self.volume.lock(), what);
+            let batch = commit::take_batch(self.volume, &mut self.volume.lock(), (what, branch));
             if batch.is_empty() {
                 break;
             }
             self.commit_batch(batch)?;
-            // Several dirty versions of a file need several commits.
-            if !all || self.volume.lock().dirty.is_empty() {
+            // Several dirty versions of a file need several commits. An ordered file has only one.
+            if what != CommitScope::All
+                || branch == CommitBranch::Ordered
+                || self.volume.lock().dirty.is_empty()
+            {
                 break;
             }
         }
-        self.prehash.prehash_large_files(self.volume);
+        Ok(())
+    }
+
+    /// Lets transactions go on, and shows the remote versions of databases that are no longer in use.
+    fn release_databases(&self) -> VolumeResult<()> {
+        let (mut table, mut stale) = (self.volume.lock(), Vec::new());
+        if table.release_databases() {
+            self.volume.reconcile_waiting(&mut table, &mut stale)?;
+        }
+        drop(table);
+        self.volume.invalidate_mounts(None, stale);
         Ok(())
     }
 
@@ -266,12 +301,26 @@ impl VolumeWorker<'_> {
 
     fn commit_batch(&mut self, batch: CommitBatch) -> VolumeResult<()> {
         let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
-        let (volume, base) = (self.volume, self.volume.view());
+        let (volume, table) = (self.volume, self.volume.lock());
+        let terms = (!batch.leases.is_empty()).then(|| table.next_terms(&batch.leases, false));
+        let base = match (&terms, &table.ordered.proposal) {
+            (Some(_), Some(hidden)) if hidden.record.terms.is_hidden => hidden.tip.clone(),
+            (Some(_), _) => table.view.clone(),
+            (None, _) => table.shared_view().clone(),
+        };
+        drop(table);
         let keep = |stage: &dyn ObjectStore, what, data: &_, prehashed: Option<&_>| {
             volume.store_content(stage, what, data, prehashed)
         };
         let pin = |blobs: &_| volume.rebind_to_committed(blobs);
-        let context = volume.store.commit_context();
+        let mut context = volume.store.commit_context();
+        let proposing = terms.as_ref().map(|terms| ProposingStorage {
+            disk: context.disk,
+            terms,
+        });
+        if let Some(proposing) = &proposing {
+            context.disk = proposing;
+        }
         let mut done = match commit::write_batch(&context, &base, &batch, &keep, &pin) {
             Ok(done) => done,
             Err(e) => {
@@ -294,20 +343,40 @@ impl VolumeWorker<'_> {
                 volume.note_superseded(w.ino, s.blob);
             }
         }
+        let views = terms.is_none().then(|| self.pair_views(&done.durable.view));
         let (mut table, mut stale) = (volume.lock(), Vec::new());
+        let pack = done.durable.pack.take();
+        let before = match (views, terms.clone()) {
+            (Some(views), _) => {
+                table.last_committed = Some(done.durable.record.clone());
+                table.swap_views(views)
+            }
+            (None, terms) => {
+                let new = chain::DurableCommit {
+                    pack: pack.clone(),
+                    ..done.durable.clone()
+                };
+                table.extend_proposal(new, (terms.unwrap_or_default(), batch.leases.clone()))
+            }
+        };
         commit::mark_committed(&mut table, &batch, &done);
-        let (pack, new) = (done.durable.pack.take(), &done.durable);
+        let (new, shown) = (&done.durable, table.view.clone());
         // Without a conflict, the table shows the new view already.
         let compare = batch.detached || done.contested || !table.stale.is_empty();
         if compare {
-            let views = (&base, &new.view);
+            let views = (&before, &shown);
             volume.reconcile_views(&mut table, views, ChangeOrigin::Mounts, &mut stale)?;
         }
         drop(table);
-        volume.listener.committed(volume.name(), &new.head, pack);
+        if terms.is_none() {
+            volume.listener.committed(volume.name(), &new.head, pack);
+        }
         volume.invalidate_mounts(None, stale);
-        self.trim_journal(&new.view);
-        if compare && let Some(fixed) = or_warn(volume.separate_after_commit(&batch, &new.view)) {
+        self.trim_journal(&volume.view());
+        if compare
+            && terms.is_none()
+            && let Some(fixed) = or_warn(volume.separate_after_commit(&batch, &new.view))
+        {
             self.show_commit(fixed)?;
         }
         self.repack_if_needed();
@@ -356,7 +425,7 @@ impl VolumeWorker<'_> {
     }
 
     /// Admits remote heads and advances the view.
-    fn admit_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+    pub(super) fn admit_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         // Commit local changes on the old base before merging. Files still open or waiting for a
         // prehash remember the base versions.
         self.commit_prehashed()?;
@@ -372,15 +441,17 @@ impl VolumeWorker<'_> {
             return Ok(());
         };
         self.admitted.get_or_insert_with(Instant::now);
+        self.set_aside_if_replaced(&view);
         if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view)) {
             return self.show_commit(fixed);
         }
-        let (mut table, mut stale) = (self.volume.lock(), Vec::new());
+        let views = self.pair_views(&view);
+        let (mut table, mut stale, shown) = (self.volume.lock(), Vec::new(), views.shown.clone());
         table.counters.observe_heads(&view.heads);
-        table.view = view.clone();
-        self.volume.reconcile_views(
+        let before = table.swap_views(views);
+        (self.volume).reconcile_views(
             &mut table,
-            (&base, &view),
+            (&before, &shown),
             ChangeOrigin::Elsewhere,
             &mut stale,
         )?;
@@ -408,7 +479,7 @@ impl VolumeWorker<'_> {
 
     /// How long to wait for work.
     fn idle_timeout(&self) -> Duration {
-        let shown = self.projected.heads == self.volume.lock().view.heads;
+        let shown = self.projected.heads == self.volume.lock().shared_view().heads;
         if self.flush_failed_at.is_some() {
             return RETRY_AFTER;
         }
@@ -474,11 +545,12 @@ impl VolumeWorker<'_> {
     /// Makes a durable commit the view, and announces the commit.
     fn show_commit(&self, new: chain::DurableCommit) -> VolumeResult<()> {
         let (volume, mut stale) = (self.volume, Vec::new());
-        let mut table = volume.lock();
+        let views = self.pair_views(&new.view);
+        let (mut table, after) = (volume.lock(), views.shown.clone());
         table.last_committed = Some(new.record);
-        let before = std::mem::replace(&mut table.view, new.view.clone());
-        let views = (&before, &new.view);
-        let shown = match before.state == new.view.state {
+        let before = table.swap_views(views);
+        let views = (&before, &after);
+        let shown = match before.state == after.state {
             true => Ok(()),
             false => volume.reconcile_views(&mut table, views, ChangeOrigin::Elsewhere, &mut stale),
         };
@@ -516,8 +588,7 @@ impl CommitWriter for VolumeWorker<'_> {
     }
 
     fn next_commit(&self, base: &View) -> PreparedCommit {
-        let mut table = self.volume.lock();
-        let (stamp, births) = table.counters.take_stamp(&base.heads, clock::now_ms());
+        let (stamp, births) = self.take_stamp(base);
         PreparedCommit::checkpoint(base, stamp, births)
     }
 
@@ -528,6 +599,10 @@ impl CommitWriter for VolumeWorker<'_> {
         new: PreparedCommit,
     ) -> VolumeResult<()> {
         self.volume.require_commits()?;
+        self.check_order(base, stage, &new)?;
+        if self.is_proposing() {
+            return self.propose(base, stage, new);
+        }
         self.last_checkpoint = None;
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let context = self.volume.store.commit_context();

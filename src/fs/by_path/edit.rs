@@ -29,6 +29,7 @@ use crate::model::record::model::{FileKind, XattrName};
 use crate::storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use crate::volume::error::VolumeError;
 use crate::volume::inode_table::null_oid;
+use crate::volume::ordered::CommitMode;
 use crate::volume::view::View;
 use crate::volume::{ChangeRequest, Volume, VolumeResult};
 
@@ -73,12 +74,21 @@ pub struct EditOutcome {
 /// Fails without any change if a condition does not hold, an entry is in the way, two changes depend
 /// on each other, or the disk fails.
 pub fn edit(volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcome> {
+    edit_in(volume, request, CommitMode::Ordinary)
+}
+
+/// Like [`edit`], for a caller that has the leases of `mode`.
+pub(super) fn edit_in(
+    volume: &Arc<Volume>,
+    request: EditRequest,
+    mode: CommitMode,
+) -> PathResult<EditOutcome> {
     check_independent(request.changes.iter().map(|(change, _)| change))?;
     let changes = request.changes.iter().map(|(change, _)| change);
     let paths = changes.flat_map(|change| [&change.path].into_iter().chain(change.destination()));
     volume.settle(&paths.collect::<Vec<_>>())?;
     let (source, is_confined) = (volume.clone(), request.is_confined);
-    let done = volume.apply_client_changes(request.author, move |view, stage, allocate| {
+    let done = volume.apply_client_changes((request.author, mode), move |view, stage, allocate| {
         EditPlanner::new((&source, view), stage, allocate, is_confined).plan_batch(request.changes)
     });
     let (created, view) = done??;
@@ -97,12 +107,19 @@ pub(super) enum GroupVerdict {
 pub(super) fn edit_group(
     volume: &Arc<Volume>,
     requests: Vec<EditRequest>,
+    mode: CommitMode,
 ) -> VolumeResult<(Vec<GroupVerdict>, View)> {
     let first = requests.first().ok_or(VolumeError::Invalid("no request"))?;
     let (source, is_confined) = (volume.clone(), first.is_confined);
-    let done = volume.apply_client_changes(first.author.clone(), move |view, stage, allocate| {
-        Ok(EditPlanner::new((&source, view), stage, allocate, is_confined).plan_group(requests))
-    });
+    let done = volume.apply_client_changes(
+        (first.author.clone(), mode),
+        move |view, stage, allocate| {
+            Ok(
+                EditPlanner::new((&source, view), stage, allocate, is_confined)
+                    .plan_group(requests),
+            )
+        },
+    );
     done.flatten()
 }
 

@@ -11,11 +11,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 
-use super::edit::{EditOutcome, EditRequest, GroupVerdict, NewContent, edit, edit_group};
+use super::edit::{EditOutcome, EditRequest, GroupVerdict, NewContent, edit_group, edit_in};
 use super::{PathChange, PathEdit, PathResult};
 use crate::base::sync::lock;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
+use crate::volume::ordered::CommitMode;
 
 const GROUP_REQUESTS_MAX: usize = 128;
 /// A longer file takes more time to store than to sync, and would delay the others.
@@ -31,16 +32,19 @@ enum EditTurn {
 
 type WaitingEdit = (EditRequest, Sender<EditTurn>);
 
-/// The requests that wait for a commit. A volume is a key, by its address, while one of them leads.
+/// The address of a volume, and the branch of the commit.
+type QueueKey = (usize, CommitMode);
+
+/// The requests that wait for a commit. A key has an entry while one of its requests leads.
 #[derive(Debug, Default)]
 pub struct EditQueue {
-    waiting: Mutex<HashMap<usize, VecDeque<WaitingEdit>>>,
+    waiting: Mutex<HashMap<QueueKey, VecDeque<WaitingEdit>>>,
     #[cfg(test)]
     arrivals: std::sync::atomic::AtomicUsize,
 }
 
 /// Passes the lead on when it is dropped, also after a panic.
-struct GroupLead<'a>(&'a EditQueue, usize);
+struct GroupLead<'a>(&'a EditQueue, QueueKey);
 
 impl Drop for GroupLead<'_> {
     fn drop(&mut self) {
@@ -85,19 +89,27 @@ fn take_group<T>(waiting: &mut VecDeque<(EditRequest, T)>) -> Vec<(EditRequest, 
 }
 
 impl EditQueue {
-    /// Like [`edit`], but the commit may also have the changes of other callers.
+    /// Like [`super::edit()`], but the commit may also have the changes of other callers.
     ///
     /// # Errors
-    /// See [`edit`].
-    pub fn edit(&self, volume: &Arc<Volume>, request: EditRequest) -> PathResult<EditOutcome> {
+    /// See [`super::edit()`].
+    pub fn edit(
+        &self,
+        volume: &Arc<Volume>,
+        request: EditRequest,
+        mode: CommitMode,
+    ) -> PathResult<EditOutcome> {
         let Some(change) = groupable_change(&request) else {
-            return edit(volume, request);
+            return edit_in(volume, request, mode);
         };
         volume.settle(&[&change.path])?;
-        let (key, (reply, turns)) = (Arc::as_ptr(volume).addr(), channel());
+        let (key, (reply, turns)) = ((Arc::as_ptr(volume).addr(), mode.clone()), channel());
         let mut queues = lock(&self.waiting);
         let is_first = !queues.contains_key(&key);
-        queues.entry(key).or_default().push_back((request, reply));
+        queues
+            .entry(key.clone())
+            .or_default()
+            .push_back((request, reply));
         #[cfg(test)]
         self.arrivals
             .fetch_add(1, std::sync::atomic::Ordering::SeqCst);
@@ -109,8 +121,8 @@ impl EditQueue {
         };
         loop {
             match turn.map_err(|_| VolumeError::Stopped)? {
-                EditTurn::Lead => self.lead(volume, key),
-                EditTurn::Alone(request) => return edit(volume, request),
+                EditTurn::Lead => self.lead(volume, &key),
+                EditTurn::Alone(request) => return edit_in(volume, request, mode),
                 EditTurn::Done(outcome) => return outcome,
             }
             turn = turns.recv();
@@ -124,11 +136,11 @@ impl EditQueue {
     }
 
     /// Commits the group of the first request, which is the caller's.
-    fn lead(&self, volume: &Arc<Volume>, key: usize) {
-        let lead = GroupLead(self, key);
-        let group = lock(&self.waiting).get_mut(&key).map(take_group);
+    fn lead(&self, volume: &Arc<Volume>, key: &QueueKey) {
+        let lead = GroupLead(self, key.clone());
+        let group = lock(&self.waiting).get_mut(key).map(take_group);
         let (requests, callers): (Vec<_>, Vec<_>) = group.into_iter().flatten().unzip();
-        let done = edit_group(volume, requests);
+        let done = edit_group(volume, requests, key.1.clone());
         drop(lead);
         let turns: Vec<_> = match done {
             Ok((verdicts, view)) => Vec::from_iter(verdicts.into_iter().map(|it| match it {

@@ -11,6 +11,7 @@ use crate::fs::{CallerCredentials, VolumeFs};
 use crate::model::history::VolumeHistory;
 use crate::volume::VolumeStart;
 use crate::volume::inode::ROOT_INO;
+use crate::volume::ordered::CommitMode;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener, Volume};
 
@@ -224,7 +225,7 @@ fn a_refusal_in_a_group_leaves_the_others_alone() {
         stale("a"),
     ];
     let requests = changes.map(|it| request("token", it));
-    let (verdicts, _) = edit_group(&volume.0, requests.into()).unwrap();
+    let (verdicts, _) = edit_group(&volume.0, requests.into(), CommitMode::Ordinary).unwrap();
     let verdicts = verdicts.iter().map(|it| match it {
         GroupVerdict::Planned(Ok(true)) => "created",
         GroupVerdict::Planned(Ok(false)) => "changed",
@@ -252,7 +253,9 @@ fn waiting_writes_share_commits_and_one_of_two_rivals_wins() {
     let create = |n: usize| {
         let mut exclusive = write(&format!("d/{}", n / 2), &n.to_string());
         exclusive.0.conditions.if_none_match = Some(vec!["*".to_owned()]);
-        queue.edit(&volume.0, request("token", exclusive)).is_ok()
+        queue
+            .edit(&volume.0, request("token", exclusive), CommitMode::Ordinary)
+            .is_ok()
     };
     let winners: Vec<_> = std::thread::scope(|scope| {
         let (begin, has_begun) = std::sync::mpsc::channel();

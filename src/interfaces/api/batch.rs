@@ -21,9 +21,7 @@ use crate::base::path::VolumePath;
 use crate::base::precondition::RequestConditions;
 use crate::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use crate::interfaces::http::{parse_conditions, parse_tags, set_header};
-use crate::services::files::{
-    BATCH_CHANGES_MAX, FilesCall, FilesError, UploadSource, WriteOperation,
-};
+use crate::services::files::{BATCH_CHANGES_MAX, FilesError, UploadSource, WriteOperation};
 
 /// The longest body, which passes through memory whole.
 const BODY_BYTES_MAX: usize = 128 << 20;
@@ -239,7 +237,7 @@ impl ApiGateway {
         let (body, _slot) = self.receive_batch(request).await?;
         let parsed = tokio::task::spawn_blocking(move || parse_batch(&body)).await;
         let (changes, mut contents) = parsed.map_err(ApiError::failed)??;
-        let mut call = FilesCall::new(credentials, volume, demand);
+        let mut call = request.begin_call(volume, demand);
         let operation = WriteOperation::Paths(changes.clone());
         let mut response = match self.files.write(&mut call, operation, &mut contents).await {
             Ok(receipt) => {

@@ -13,6 +13,7 @@ use crate::control::failure::{CommandError, CommandExitCode};
 use crate::fs::by_path::PathRefusal;
 use crate::interfaces::http;
 use crate::interfaces::http::ResponseBody;
+use crate::model::lease::LeaseRefusal;
 use crate::services::events::EventQueryError;
 use crate::services::events::entry::CursorError;
 use crate::services::files::FilesError;
@@ -163,7 +164,12 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
         E::Path(P::ConditionFailed(..)) => StatusCode::PRECONDITION_FAILED,
         E::Path(P::TooManyEntries(_)) => StatusCode::PAYLOAD_TOO_LARGE,
         E::BatchTooLarge | E::ContentTooLong => StatusCode::PAYLOAD_TOO_LARGE,
-        E::WrongId(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        E::WrongId(_) | E::ReusedRequestId => StatusCode::UNPROCESSABLE_ENTITY,
+        E::BreaksOrder(_) => StatusCode::CONFLICT,
+        E::Lease(LeaseRefusal::Unconfirmed(_) | LeaseRefusal::SetAside) => {
+            StatusCode::GATEWAY_TIMEOUT
+        }
+        E::Lease(_) => StatusCode::SERVICE_UNAVAILABLE,
         E::TooManyUploads => StatusCode::TOO_MANY_REQUESTS,
         E::LeaderLost(_) | E::LeaderTooOld => StatusCode::BAD_GATEWAY,
         E::NodeGoing(_) | E::Purging(_) | E::ObjectUnavailable(_) => {
@@ -199,6 +205,12 @@ fn hint_for(error: &FilesError) -> String {
         E::TooManyUploads => "try again in a moment, or use another node",
         E::UploadStalled | E::UploadBroken(_) => "nothing was stored; send the request again",
         E::LeaderBehind => "nothing was changed; try again, or give a longer ?timeout=",
+        E::Lease(LeaseRefusal::Unconfirmed(_) | LeaseRefusal::SetAside) => {
+            "the request may have taken effect; with the same Idempotency-Key, repeating it is safe"
+        }
+        E::Lease(_) => "nothing was changed; try again. consistency=lazy reads this node alone",
+        E::BreaksOrder(_) => "`cellfs order` lists the ordered directories",
+        E::ReusedRequestId => "give each request an Idempotency-Key of its own",
         E::LeaderTooOld => "upgrade the leader, or choose another level",
         E::LeaderLost(_) | E::LeaderSilent => {
             "the leader may or may not have applied the request; repeating is safe"

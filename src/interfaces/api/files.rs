@@ -117,7 +117,7 @@ impl ApiGateway {
             (self.files).check_scope((&credentials, request.rights()), &volume, [path])?;
         }
         let (action, demand) = parsed?;
-        let mut call = FilesCall::new(credentials, volume, demand);
+        let mut call = request.begin_call(volume, demand);
         let result = match action {
             FilesAction::Read(target) => self.read(request, &mut call, target).await,
             FilesAction::Write(operation, named) => {

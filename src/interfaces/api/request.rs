@@ -12,8 +12,11 @@ use super::error::{ApiError, ApiResult};
 use super::form::{FormDecoder, FormError};
 use super::query::QueryParameters;
 use crate::base::access::AccessRights;
+use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::VolumeName;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::interfaces::http::{HttpPeer, drain_body, next_buffer, request_token};
+use crate::services::files::FilesCall;
 use crate::services::files::{CONTENT_BYTES_MAX, ClientCredentials, FilesError, UploadSource};
 
 /// A request whose method and parameter names suit its route.
@@ -51,6 +54,18 @@ impl ApiRequest {
         let forwarded = self.head.extensions.get().cloned();
         let token = || request_token(&self.head.headers).map(ClientCredentials::Token);
         (forwarded.or_else(token)).unwrap_or(ClientCredentials::Missing)
+    }
+
+    /// Returns the call of the service for this request.
+    pub(super) fn begin_call(&self, volume: VolumeName, demand: ConsistencyDemand) -> FilesCall {
+        let mut call = FilesCall::new(self.credentials(), volume, demand);
+        call.is_plain_read =
+            self.query.bytes("consistency").is_some() && demand.level == ConsistencyLevel::Lazy;
+        let id = self.head.headers.get("idempotency-key");
+        call.request_id = id
+            .map(|it| data_encoding::HEXLOWER.encode(it.as_bytes()))
+            .filter(|it| !it.is_empty());
+        call
     }
 
     /// Refuses a write that any web page can cause: a browser adds remembered Basic credentials to

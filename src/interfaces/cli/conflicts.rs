@@ -1,5 +1,6 @@
 //! The commands `conflicts`, `resolve` and `merges`.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +11,7 @@ use clap::Args;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::history::{ExportDirGuard, print_change};
 use super::output::{
-    TextTable, format_time, print_json, print_json_list, print_line, print_note, sanitize, short_id,
+    TextTable, format_time, print_json, print_line, print_note, sanitize, short_id,
 };
 use super::volume_paths::{resolve_path, resolve_target, select_volume, to_volume_path};
 use crate::base::readable::format_bytes;
@@ -57,26 +58,42 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         (what.volume, what.below) = (of.volume, of.path);
     }
     let mut all: Vec<ConflictReport> = Vec::new();
-    let mut warnings = Vec::new();
+    let (mut warnings, mut set_aside) = (Vec::new(), BTreeSet::new());
     loop {
         what.skip = all.len() as u64;
         let some = client.call(&what)?;
         let end = some.conflicts.is_empty();
         all.extend(some.conflicts);
         warnings.extend(some.warnings);
+        set_aside.extend(some.set_aside);
         if end || all.len() as u64 >= some.total {
             break;
         }
     }
     if args.show.json {
-        return match warnings.is_empty() {
-            true => print_json_list("conflicts", &all),
-            false => print_json(&serde_json::json!({ "conflicts": all, "warnings": warnings })),
-        };
+        let mut report = serde_json::json!({ "conflicts": all });
+        if !warnings.is_empty() {
+            report["warnings"] = warnings.into();
+        }
+        if !set_aside.is_empty() {
+            report["set_aside"] = set_aside.iter().map(|it| it.to_string_lossy()).collect();
+        }
+        return print_json(&report);
     }
     // Standard output stays empty without conflicts, because scripts test for that.
     for warning in &warnings {
         print_note(format!("warning: {warning}"));
+    }
+    for dir in &set_aside {
+        print_line(format!("set aside: {}", dir.display()))?;
+    }
+    if !set_aside.is_empty() {
+        print_note(
+            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then remove the directory",
+        );
+        if all.is_empty() {
+            return Ok(());
+        }
     }
     let mut rows = Vec::new();
     for conflict in &all {

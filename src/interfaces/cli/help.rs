@@ -16,6 +16,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
         &[
             "info",
             "sync",
+            "order",
             "log",
             "diff",
             "deleted",

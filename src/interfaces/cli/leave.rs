@@ -122,19 +122,27 @@ pub(super) struct ForgetArgs {
     /// Do not ask, even if content is lost with the node
     #[arg(short, long)]
     yes: bool,
+    /// Forget a voter even if the others cannot replace it; `cellfs order --recover` must follow
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     state: StateArgs,
 }
 
 /// Removes another node. On a terminal, asks first if content or a path is lost with it.
 pub(super) fn forget(args: ForgetArgs) -> CommandResult<()> {
-    let ForgetArgs { node, yes, state } = args;
+    let ForgetArgs {
+        node,
+        yes,
+        force,
+        state,
+    } = args;
     let loses_content = print_losses(&state, Some(node.clone()))?;
     let loses_path = print_cut_off(&state, Some(node.clone()));
     if (loses_content || loses_path) && !yes && io::stdin().is_terminal() {
         require_yes("Forget the node anyway?", "the node is still a member")?;
     }
-    let member = state.call(&ForgetCommand { node })?;
+    let member = state.call(&ForgetCommand { node, force })?;
     // A node of an earlier release does not know the question.
     if state.call(&HasSecretCommand).unwrap_or(false) {
         print_note(

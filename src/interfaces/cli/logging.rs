@@ -41,6 +41,9 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("transfer", "network::transfer"),
 ];
 
+/// The consensus library logs an error for each message to an absent voter. A filter that names it overrides this.
+const QUIET_LIBRARIES: &str = "openraft=off";
+
 /// Adds directives for the present place of each moved module that a filter names.
 fn follow_moved_modules(filter: &str) -> String {
     let mut directives = Vec::new();
@@ -70,7 +73,8 @@ fn below<'a>(module: &'a str, parent: &str) -> Option<&'a str> {
 
 /// Starts logging for this process.
 pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
-    let filter = EnvFilter::try_new(follow_moved_modules(&options.log)).map_err(|e| {
+    let directives = format!("{QUIET_LIBRARIES},{}", follow_moved_modules(&options.log));
+    let filter = EnvFilter::try_new(directives).map_err(|e| {
         CommandError::usage(format!("--log {}: {e}", options.log))
             .hint("for example: --log debug, or --log warn,cellfs=debug")
     })?;

@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::args::OutputArgs;
 use super::mirrors::print_mirrors;
+use super::order::print_ordering;
 use super::output::{
     TextTable, Tone, format_time, or_text, print_json, print_json_list, print_line, short_id,
 };
@@ -219,6 +220,10 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
         .column("VOLUME", |it| names.of(&it.volume))
         .column("", |it| describe_mode(it.read_only))
         .print_as_section()?;
+    if let Some(ordering) = &status.ordering {
+        print_line("")?;
+        print_ordering(ordering)?;
+    }
     if status.mirrors.is_empty() {
         return Ok(());
     }

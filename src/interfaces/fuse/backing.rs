@@ -12,15 +12,16 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, ReplyCreate, ReplyOpen};
+use fuser::{BackingId, FileAttr, FopenFlags, ReplyCreate, ReplyOpen};
 
 use super::FOREVER;
+use super::handle::NewHandle;
 use super::reply::GENERATION;
 use crate::base::sync::lock;
 use crate::base::sys;
 use crate::volume::inode::InodeNumber;
 
-/// The fixed handle value that marks a passthrough open.
+/// The kind of handle that marks a passthrough open.
 pub(super) const PASSTHROUGH_HANDLE: u64 = 2;
 
 /// An inode, its backing id and its handle count, as the next process receives them.
@@ -70,7 +71,7 @@ impl BackingRegistry {
         &self,
         ino: InodeNumber,
         file: &File,
-        flags: FopenFlags,
+        (handle, flags): (NewHandle, FopenFlags),
         reply: ReplyOpen,
     ) -> Result<(), ReplyOpen> {
         let mut open = self.lock();
@@ -88,8 +89,8 @@ impl BackingRegistry {
         *backing = BackingFile::Own(id.clone());
         *handles += 1;
         drop(open);
-        let flags = flags | FopenFlags::FOPEN_NOFLUSH;
-        reply.opened_passthrough(FileHandle(PASSTHROUGH_HANDLE), flags, &id);
+        let (handle, flags) = handle.with(PASSTHROUGH_HANDLE, flags);
+        reply.opened_passthrough(handle, flags, &id);
         Ok(())
     }
 
@@ -105,7 +106,7 @@ impl BackingRegistry {
     /// Like [`Self::reply_passthrough`], for the first handle of a new inode.
     pub(super) fn reply_created(
         &self,
-        attr: &FileAttr,
+        (attr, handle): (&FileAttr, NewHandle),
         file: &File,
         reply: ReplyCreate,
     ) -> Result<(), ReplyCreate> {
@@ -114,7 +115,7 @@ impl BackingRegistry {
         };
         let backing = BackingFile::Own(id.clone());
         self.lock().insert(attr.ino.0, (backing, 1));
-        let (handle, flags) = (FileHandle(PASSTHROUGH_HANDLE), FopenFlags::FOPEN_NOFLUSH);
+        let (handle, flags) = handle.with(PASSTHROUGH_HANDLE, FopenFlags::empty());
         reply.created_passthrough(&FOREVER, attr, GENERATION, handle, flags, &id);
         Ok(())
     }

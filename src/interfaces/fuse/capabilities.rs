@@ -23,6 +23,9 @@ impl FuseAdapter {
             // The kernel enforces ACLs. The daemon applies default ACLs and the umask.
             InitFlags::FUSE_POSIX_ACL,
             InitFlags::FUSE_DONT_MASK,
+            // These hold for the whole mount, and cannot be added later.
+            InitFlags::FUSE_POSIX_LOCKS,
+            InitFlags::FUSE_FLOCK_LOCKS,
         ];
         let offered = config.capabilities().bits();
         self.shared.offered.store(offered, Ordering::Relaxed);

@@ -85,12 +85,15 @@ impl FolderTable {
 
 impl MountedFolders for FolderTable {
     fn list(&self) -> Vec<MountStatus> {
-        let describe = |mount: &FuseMount| MountStatus {
-            dir: mount.dir().to_owned(),
-            volume: mount.volume().name().to_string(),
-            read_only: mount.is_read_only(),
-        };
         lock(&self.mounts).iter().map(describe).collect()
+    }
+
+    fn list_without_locks(&self) -> Vec<MountStatus> {
+        lock(&self.mounts)
+            .iter()
+            .filter(|it| !it.sees_locks())
+            .map(describe)
+            .collect()
     }
 
     fn unmount_all(&self) {
@@ -101,5 +104,13 @@ impl MountedFolders for FolderTable {
                 tracing::warn!(dir = %dir.display(), error = %e, "cannot unmount");
             }
         }
+    }
+}
+
+fn describe(mount: &FuseMount) -> MountStatus {
+    MountStatus {
+        dir: mount.dir().to_owned(),
+        volume: mount.volume().name().to_string(),
+        read_only: mount.is_read_only(),
     }
 }

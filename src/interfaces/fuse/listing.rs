@@ -86,7 +86,12 @@ impl FuseAdapter {
             given = true;
             let name = OsStr::from_bytes(e.name.as_bytes());
             let a = attr(&stat);
-            let ttl = self.shared.events.script.entry_ttl(ino, name);
+            let ttl = self
+                .shared
+                .events
+                .script
+                .entry_ttl(ino, name)
+                .min(super::reply::cache_time(&stat));
             if reply.add(INodeNo(stat.ino), e.cookie, name, &ttl, &a, GENERATION) {
                 self.fs.forget(stat.ino, 1);
                 break;

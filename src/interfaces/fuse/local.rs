@@ -3,7 +3,7 @@
 //! Invariant: all handles of an inode use the same mode, because the kernel refuses a mix. Threads:
 //! the FUSE workers.
 
-use fuser::{FileHandle, FopenFlags, ReplyCreate, ReplyOpen};
+use fuser::{FopenFlags, ReplyCreate, ReplyOpen};
 
 use super::open::CREATED_HANDLE;
 use super::reply::{GENERATION, attr, fail};
@@ -11,33 +11,35 @@ use super::{FOREVER, FuseAdapter};
 use crate::fs::InodeStat;
 
 impl FuseAdapter {
-    pub(super) fn open_local(&self, ino: u64, write: bool, mut reply: ReplyOpen) {
-        let backings = &self.shared.backings;
+    pub(super) fn open_local(&self, ino: u64, flags: fuser::OpenFlags, mut reply: ReplyOpen) {
+        let (backings, write) = (&self.shared.backings, super::open::writes(flags));
+        let handle = self.new_handle(ino, flags.0);
         let file = match self.fs.open_local(ino, write) {
             Ok(file) => file,
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
         if backings.is_supported(ino) {
-            match backings.reply_passthrough(ino, &file, FopenFlags::empty(), reply) {
+            match backings.reply_passthrough(ino, &file, (handle, FopenFlags::empty()), reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }
         }
-        reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+        let (handle, flags) = handle.with(0, FopenFlags::FOPEN_KEEP_CACHE);
+        reply.opened(handle, flags);
     }
 
     /// Replies for a new local file that counts as open already.
-    pub(super) fn reply_local_created(&self, stat: &InodeStat, mut reply: ReplyCreate) {
-        let backings = &self.shared.backings;
+    pub(super) fn reply_local_created(&self, stat: &InodeStat, flags: i32, mut reply: ReplyCreate) {
+        let (backings, handle) = (&self.shared.backings, self.new_handle(stat.ino, flags));
         if backings.is_supported(stat.ino)
             && let Ok(file) = self.fs.volume().local().file(stat.ino, true)
         {
-            match backings.reply_created(&attr(stat), &file, reply) {
+            match backings.reply_created((&attr(stat), handle), &file, reply) {
                 Ok(()) => return,
                 Err(unused) => reply = unused,
             }
         }
-        let (handle, flags) = (FileHandle(CREATED_HANDLE), FopenFlags::FOPEN_KEEP_CACHE);
+        let (handle, flags) = handle.with(CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE);
         reply.created(&FOREVER, &attr(stat), GENERATION, handle, flags);
     }
 }

@@ -25,6 +25,8 @@ use crate::base::mount_options::MountOptions;
 use crate::base::{mount_table, sys};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::{CallerCredentials, VolumeFs};
+use crate::volume::inode::InodeNumber;
+use crate::volume::locks::FileLock;
 use crate::volume::{MountId, Volume};
 
 /// Number of FUSE worker threads per mount.
@@ -60,6 +62,9 @@ pub struct MountHandover {
     offered: u64,
     handles: u64,
     backings: Vec<HandedBacking>,
+    /// The locks of programs, or `None` if the kernel keeps them, as for a mount of an older release.
+    #[serde(skip)]
+    pub locks: Option<Vec<(InodeNumber, FileLock)>>,
 }
 
 /// The options in the handover format, which cannot gain fields. The mount table has the others.
@@ -140,6 +145,11 @@ impl FuseMount {
         Self::start_session(session, adapter, dir, id, options).map_err(refused)
     }
 
+    /// Gives a mount its locks back. All mounts need theirs before the first one resumes.
+    pub fn restore_locks(volume: &Arc<Volume>, id: MountId, handover: &MountHandover) {
+        locks_of(volume, id).restore_locks(handover.locks.as_deref().unwrap_or_default());
+    }
+
     /// Resumes a mount of the previous process on the inherited `device`.
     ///
     /// # Errors
@@ -157,6 +167,9 @@ impl FuseMount {
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
         shared.handles.store(handover.handles, Ordering::Relaxed);
+        shared
+            .hides_locks
+            .store(handover.locks.is_none(), Ordering::Relaxed);
         let session = resume::session(adapter.clone(), &device, handover.offered, config);
         let session = session.map_err(refused)?;
         resume::resend(&device).map_err(refused)?;
@@ -235,7 +248,16 @@ impl FuseMount {
             offered: self.shared.offered.load(Ordering::Relaxed),
             handles: self.shared.handles.load(Ordering::Relaxed),
             backings: self.shared.backings.hand_over(connection),
+            locks: self
+                .sees_locks()
+                .then(|| locks_of(&self.volume, self.id).list_locks()),
         })
+    }
+
+    /// Returns whether the kernel passes the locks of this folder to the node.
+    #[must_use]
+    pub fn sees_locks(&self) -> bool {
+        self.shared.sees_locks()
     }
 
     /// Returns the mount point.
@@ -300,6 +322,10 @@ fn refused(dir: &Path, e: &io::Error) -> CommandError {
             }
             (false, false) => "ordinary users need fusermount3: apt-get install fuse3",
         })
+}
+
+fn locks_of(volume: &Arc<Volume>, id: MountId) -> VolumeFs {
+    VolumeFs::new(volume.clone(), id, true, mount_owner())
 }
 
 fn mount_owner() -> CallerCredentials {
@@ -458,6 +484,7 @@ mod tests {
             offered: 7,
             handles: 8,
             backings: Vec::new(),
+            locks: None,
         };
         let bytes = postcard::to_stdvec(&handover).unwrap();
         assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);

@@ -8,11 +8,16 @@ use std::sync::Arc;
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
 use super::FuseAdapter;
+use super::ordered::NameWait;
 use super::reply::fail;
+use super::reply::{GENERATION, attr, cache_time};
 use super::requester::RequestingThread;
+use crate::fs::CallerCredentials;
 use crate::fs::{OpenAccess, OpenMode, VolumeFs};
+use crate::volume::error::VolumeError;
 use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
+use fuser::{Errno, ReplyCreate};
 
 /// The handle from `create`.
 pub(super) const CREATED_HANDLE: u64 = 1;
@@ -54,7 +59,20 @@ impl FuseAdapter {
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
         // A file that became local by a rename may have handles of either mode, and keeps that mode.
         if is_local_inode(ino) || self.fs.is_local(ino) && self.shared.backings.is_used_by(ino) {
-            return self.open_local(ino, writes(flags), reply);
+            return self.open_local(ino, flags, reply);
+        }
+        if self.fs.is_ordered(ino) {
+            let access = OpenAccess {
+                write: writes(flags),
+                ..OpenAccess::default()
+            };
+            let opened = self
+                .ordered_open_flags(ino)
+                .and_then(|mode| self.fs.open_with_access(ino, access).map(|_| mode));
+            return match opened.map(|mode| self.new_handle(ino, flags.0).with(0, mode)) {
+                Ok((handle, mode)) => reply.opened(handle, mode),
+                Err(e) => reply.error(fail("open", ino, &e)),
+            };
         }
         let thread = RequestingThread::interruptible(thread);
         let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
@@ -97,7 +115,7 @@ impl FuseAdapter {
             Ok(OpenMode::Cached) => self.prepare_cache(ino, flags),
             Ok(OpenMode::DropCache) => (0, FopenFlags::empty()),
             Ok(OpenMode::Uncached) => (0, uncached),
-            Ok(OpenMode::Generated(handle)) => (handle, uncached),
+            Ok(OpenMode::Generated(handle)) => return reply.opened(FileHandle(handle), uncached),
             Ok(OpenMode::Passthrough(file)) => {
                 return self.pass_through(ino, flags, file, FopenFlags::empty(), reply);
             }
@@ -106,7 +124,56 @@ impl FuseAdapter {
             }
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
-        reply.opened(FileHandle(handle), mode);
+        let (handle, mode) = self.new_handle(ino, flags.0).with(handle, mode);
+        reply.opened(handle, mode);
+    }
+
+    pub(super) fn serve_create(
+        &self,
+        (thread, caller): (u32, CallerCredentials),
+        (dir, name, mode): (INodeNo, Vec<u8>, u32),
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        let is_exclusive = flags & libc::O_EXCL != 0;
+        let wait = if is_exclusive {
+            NameWait::VotersWithHandle
+        } else {
+            NameWait::Lease
+        };
+        let new_name = self.fs.is_ordered(dir.0).then(|| name.clone());
+        let create = move |this: &Self| {
+            if this.fs.is_ordered(dir.0) {
+                this.ordered_open_flags(dir.0)?;
+            }
+            this.dir_sync(&[dir], this.fs.create(dir.0, &name, mode, caller, true))
+        };
+        self.change_names(
+            (thread, dir.0, wait),
+            new_name,
+            create,
+            move |this, created| match created {
+                Ok(s) if is_local_inode(s.ino) => this.reply_local_created(&s, flags, reply),
+                Ok(s) => {
+                    let uncached = FopenFlags::FOPEN_DIRECT_IO;
+                    let (kind, mode) = match appends_uncached(&this.fs, flags) {
+                        _ if s.is_ordered => (
+                            CREATED_HANDLE,
+                            this.ordered_open_flags(s.ino).unwrap_or(uncached),
+                        ),
+                        true => (UNCACHED_APPEND_HANDLE, uncached),
+                        false => (CREATED_HANDLE, FopenFlags::FOPEN_KEEP_CACHE),
+                    };
+                    // The creation is a change even if the program only reads.
+                    let access = if s.is_ordered { libc::O_RDWR } else { flags };
+                    let (handle, mode) = this.new_handle(s.ino, access).with(kind, mode);
+                    reply.created(&cache_time(&s), &attr(&s), GENERATION, handle, mode);
+                }
+                // Another folder or node created the name first. ESTALE makes the kernel look it up.
+                Err(VolumeError::Exists) if !is_exclusive => reply.error(Errno::ESTALE),
+                Err(e) => reply.error(fail("create", dir.0, &e)),
+            },
+        );
     }
 
     /// Decides whether the kernel keeps its cached pages, and fills them for a first reader.
@@ -164,7 +231,9 @@ impl FuseAdapter {
             self.note_read(ino, flags);
         }
         let backings = &self.shared.backings;
-        if let Err(reply) = backings.reply_passthrough(ino, &file, mode, reply) {
+        if let Err(reply) =
+            backings.reply_passthrough(ino, &file, (self.new_handle(ino, flags.0), mode), reply)
+        {
             self.fs.release(ino, write);
             let access = OpenAccess {
                 write,

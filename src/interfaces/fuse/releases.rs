@@ -102,7 +102,7 @@ impl WorkerActivity {
     }
 
     /// Waits until every `release` that a worker has read so far is served.
-    fn await_workers(&self, deadline: Instant) -> io::Result<()> {
+    pub(super) fn await_workers(&self, deadline: Instant) -> io::Result<()> {
         let before = (self.slots.each_ref()).map(|slot| slot.finished_requests.load(SeqCst));
         let mut remaining: Vec<_> = self.slots.iter().zip(before).collect();
         // A worker that holds its first request has no slot yet.

@@ -18,7 +18,9 @@ use crate::volume::error::VolumeError;
 
 pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
     let n = errno(e);
-    if n == libc::EIO {
+    if matches!(e, VolumeError::Lease(_)) {
+        tracing::warn!(op, ino, error = %e, "an operation failed");
+    } else if n == libc::EIO {
         tracing::error!(op, ino, error = %e, "an operation failed");
     } else {
         tracing::debug!(op, ino, error = %e, errno = n, "refused");
@@ -109,16 +111,25 @@ pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
 
 pub(super) const GENERATION: Generation = Generation(0);
 
+/// Returns how long the kernel may cache a name or attributes.
+pub(super) fn cache_time(stat: &InodeStat) -> Duration {
+    if stat.is_ordered {
+        Duration::ZERO
+    } else {
+        FOREVER
+    }
+}
+
 pub(super) fn reply_entry(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyEntry) {
     match r {
-        Ok(s) => reply.entry(&FOREVER, &attr(&s), GENERATION),
+        Ok(s) => reply.entry(&cache_time(&s), &attr(&s), GENERATION),
         Err(e) => reply.error(fail(op, ino, &e)),
     }
 }
 
 pub(super) fn reply_attr(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyAttr) {
     match r {
-        Ok(s) => reply.attr(&FOREVER, &attr(&s)),
+        Ok(s) => reply.attr(&cache_time(&s), &attr(&s)),
         Err(e) => reply.error(fail(op, ino, &e)),
     }
 }

@@ -48,6 +48,17 @@ impl RequestingThread {
         status.is_some_and(|status| has_pending_signal(&status, self.interrupting))
     }
 
+    /// Whether any signal waits for the thread, as one that ends the wait for a lock does. Another thread
+    /// may be about to take a signal to the process, so that counts only if `was_shared` has seen it before.
+    pub(super) fn has_any_signal(self, was_shared: &mut bool) -> bool {
+        let status = self.read("status").unwrap_or_default();
+        let is_pending = |name| signal_set(&status, name) & !signal_set(&status, "SigBlk:") != 0;
+        let is_main = (status.lines())
+            .any(|it| it.strip_prefix("Tgid:").map(str::trim) == Some(&self.id.to_string()));
+        let is_lasting = std::mem::replace(was_shared, is_pending("ShdPnd:"));
+        is_pending("SigPnd:") || *was_shared && (is_main || is_lasting)
+    }
+
     /// Whether the thread's current `open` call has `O_TRUNC`, if that can be found out.
     pub(super) fn truncates(self) -> Option<bool> {
         for _ in 0..SYSCALL_ATTEMPTS {
@@ -61,11 +72,13 @@ impl RequestingThread {
     }
 }
 
+fn signal_set(status: &str, name: &str) -> u64 {
+    let value = status.lines().find_map(|line| line.strip_prefix(name));
+    value.map_or(0, |hex| u64::from_str_radix(hex.trim(), 16).unwrap_or(0))
+}
+
 fn has_pending_signal(status: &str, interrupting: u64) -> bool {
-    let set = |name| {
-        let value = status.lines().find_map(|line| line.strip_prefix(name));
-        value.map_or(0, |hex| u64::from_str_radix(hex.trim(), 16).unwrap_or(0))
-    };
+    let set = |name| signal_set(status, name);
     // The kernel turns every fatal signal into SIGKILL, except for those that dump core.
     let fatal = (bit(libc::SIGKILL) | bit(libc::SIGQUIT) | bit(libc::SIGABRT)) & !set("SigCgt:");
     (set("SigPnd:") | set("ShdPnd:")) & !set("SigBlk:") & (fatal | interrupting) != 0

@@ -36,14 +36,20 @@ impl FuseAdapter {
         local: FsResult<()>,
         reply: ReplyEmpty,
     ) {
+        let (withdrawals, is_ordered) = (self.fs.withdrawal_count(), self.fs.is_ordered(ino));
         let sync = match local.and_then(|()| self.fs.pending_sync(ino, self.shared.sync_level)) {
-            Ok(Some(sync)) => sync,
+            Ok(sync) if sync.is_some() || is_ordered => sync,
             done => return reply_empty("fsync", ino, done.map(drop), reply),
         };
         let deadline = Instant::now() + LEVEL_TIMEOUT;
         let thread = RequestingThread::killable(req.pid());
-        self.defer(&self.shared.syncers, thread, move |this, admitted| {
-            let done = admitted.and_then(|()| this.fs.finish_sync(&sync, deadline));
+        self.defer(&self.shared.syncers, thread, move |this, mut done| {
+            if is_ordered {
+                done = done.and_then(|()| this.fs.await_voters(ino, withdrawals, false));
+            }
+            if let Some(sync) = sync {
+                done = done.and_then(|()| this.fs.finish_sync(&sync, deadline));
+            }
             reply_empty("fsync", ino, done, reply);
         });
     }

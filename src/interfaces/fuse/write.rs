@@ -66,6 +66,17 @@ impl FuseAdapter {
             Err(e) => reply.error(fail("write", ino, &e)),
         };
         let ids = (request.write_flags).contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let thread = match request.is_writeback() {
+            true => RequestingThread::default(),
+            false => RequestingThread::interruptible(request.thread),
+        };
+        if self.fs.is_ordered(ino) {
+            let data = data.to_vec();
+            return self.run_change(thread, (ino, Some(ino)), move |this, admitted| {
+                let cleared = admitted.and_then(|()| this.end_privileges(ino, ids));
+                finish(cleared.and_then(|()| request.apply(&this.fs, &data)));
+            });
+        }
         if let Err(e) = self.end_privileges(ino, ids) {
             return finish(Err(e));
         }
@@ -74,10 +85,6 @@ impl FuseAdapter {
             (true, _) => &self.shared.waiters,
             (false, true) => &self.shared.appenders,
             (false, false) => return finish(request.apply(&self.fs, data)),
-        };
-        let thread = match request.is_writeback() {
-            true => RequestingThread::default(),
-            false => RequestingThread::interruptible(request.thread),
         };
         let data = data.to_vec();
         self.defer(pool, thread, move |this, may| {

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use tempfile::TempPath;
 
+use super::OrderedLfsLocks;
 use super::{LfsHost, LfsPresence, LfsRefusal, LfsResult};
 use crate::base::access::AccessGrant;
 use crate::base::content::ContentReader;
@@ -15,6 +16,7 @@ use crate::base::id::VolumeName;
 use crate::services::blocking::Blocking;
 use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
+use crate::services::ordering::OrderingService;
 use crate::services::tokens::TokenService;
 use crate::services::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability,
@@ -51,6 +53,7 @@ pub(crate) struct LfsBackend {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
+    pub(crate) ordering: Arc<OrderingService>,
 }
 
 impl LfsBackend {
@@ -101,6 +104,10 @@ impl LfsBackend {
 impl LfsHost for LfsBackend {
     fn access(&self, token: &str) -> Option<AccessGrant> {
         self.tokens.authorize(token)
+    }
+
+    fn ordered_locks(&self, volume: &VolumeName) -> Option<OrderedLfsLocks> {
+        OrderedLfsLocks::of(&self.ordering, volume)
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {

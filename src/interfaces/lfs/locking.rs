@@ -6,6 +6,7 @@ use hyper::{Request, StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::OrderedLfsLocks;
 use super::call::LfsCall;
 use super::locks::{LfsLock, LfsLockError, LfsLockPage, LfsLockTable};
 use super::wire::{
@@ -16,6 +17,7 @@ use super::{LOCKS_LISTED_MAX, LfsRefusal};
 use crate::base::access::AccessRights;
 use crate::base::clock;
 use crate::interfaces::http::decode_escapes;
+use crate::model::lease::registers::FIRST_PATH_LOCK_ID;
 
 /// Number of locks per page if the request sets no limit.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -49,11 +51,27 @@ struct LfsLockFilter {
 impl LfsCall<'_> {
     pub(super) async fn lock(&self, request: Request<Incoming>) -> LfsHandlerResult {
         let params: LfsLockRequest = read_json_body(request).await?;
-        let owner = self.name.clone();
-        let done = self.with_locks(move |locks| {
-            locks.lock(&params.path, &owner, clock::now_ns() / 1_000_000_000)
-        });
-        let (id, lock) = done.await?;
+        let (owner, since) = (self.name.clone(), clock::now_ns() / 1_000_000_000);
+        let (id, lock) = match self.ordered_locks().filter(|it| it.covers(&params.path)) {
+            Some(ordered) => {
+                // A lock from before the directory was ordered stays in the table.
+                let path = params.path.clone();
+                self.with_locks(move |locks| locks.require_free(&path))
+                    .await?;
+                let taken = ordered
+                    .lock(LfsLock {
+                        path: params.path,
+                        since,
+                        owner,
+                    })
+                    .await;
+                taken.map_err(|e| lock_error_response(&e))?
+            }
+            None => {
+                self.with_locks(move |locks| locks.lock(&params.path, &owner, since))
+                    .await?
+            }
+        };
         let response = json!({ "lock": lock.to_api_json(id) });
         Ok(wire::json(StatusCode::CREATED, &response))
     }
@@ -62,15 +80,20 @@ impl LfsCall<'_> {
         let params: LfsUnlockRequest = read_json_body(request).await?;
         let owner = self.name.clone();
         let is_admin = self.grant.rights >= AccessRights::Admin;
-        let done = self.with_locks(move |locks| {
-            match locks.unlock(id, &owner, params.force && is_admin) {
-                Err(LfsLockError::NotOwner(owner)) if params.force => {
-                    Err(LfsLockError::NotAdmin(owner))
-                }
-                unlocked => unlocked,
+        let may_break = params.force && is_admin;
+        let unlocked = match self.ordered_locks().filter(|_| id >= FIRST_PATH_LOCK_ID) {
+            Some(ordered) => ordered.unlock(id, &owner, may_break).await,
+            None => {
+                self.with_locks(move |locks| Ok(locks.unlock(id, &owner, may_break)))
+                    .await?
             }
-        });
-        let lock = done.await?;
+        };
+        let lock = unlocked.map_err(|e| match e {
+            LfsLockError::NotOwner(owner) if params.force => {
+                lock_error_response(&LfsLockError::NotAdmin(owner))
+            }
+            e => lock_error_response(&e),
+        })?;
         let response = json!({ "lock": lock.to_api_json(id) });
         Ok(wire::json(StatusCode::OK, &response))
     }
@@ -78,12 +101,15 @@ impl LfsCall<'_> {
     pub(super) async fn list_locks(&self, uri: &Uri) -> LfsHandlerResult {
         let filter = parse_filter(uri.query().unwrap_or_default())?;
         let (from, limit) = (filter.from, page_size(filter.limit));
+        let ordered = self.ordered_locks().filter(|it| {
+            filter.id.is_none_or(|id| id >= FIRST_PATH_LOCK_ID)
+                && filter.path.as_ref().is_none_or(|path| it.covers(path))
+        });
         let is_wanted = move |id: u64, lock: &LfsLock| {
             filter.id.is_none_or(|want| want == id)
                 && filter.path.as_ref().is_none_or(|want| *want == lock.path)
         };
-        let page = self.with_locks(move |locks| Ok(locks.list(from, limit, is_wanted)));
-        let LfsLockPage { locks, next } = page.await?;
+        let LfsLockPage { locks, next } = self.list_page(ordered, from, limit, is_wanted).await?;
         page_response(json!({ "locks": locks_to_json(&locks) }), next)
     }
 
@@ -91,16 +117,48 @@ impl LfsCall<'_> {
         let params: LfsVerifyLocksRequest = read_json_body(request).await?;
         let from = cursor(params.cursor.as_deref())?;
         let limit = page_size(params.limit);
-        let all = move |locks: &mut LfsLockTable| Ok(locks.list(from, limit, |_, _| true));
+
         let LfsLockPage { locks, next } = match self.gateway.host.dir(&self.volume, false).await {
             // git-lfs verifies locks before the first push, when the volume does not exist yet.
             Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
-            _ => self.with_locks(all).await?,
+            _ => {
+                self.list_page(self.ordered_locks(), from, limit, |_, _| true)
+                    .await?
+            }
         };
         let is_ours = |(_, lock): &(u64, LfsLock)| lock.owner == self.name;
         let (ours, theirs): (Vec<_>, Vec<_>) = locks.into_iter().partition(is_ours);
         let body = json!({ "ours": locks_to_json(&ours), "theirs": locks_to_json(&theirs) });
         page_response(body, next)
+    }
+
+    fn ordered_locks(&self) -> Option<OrderedLfsLocks> {
+        self.gateway.host.ordered_locks(&self.volume)
+    }
+
+    /// Lists the locks of this node, and then those of the voters.
+    async fn list_page(
+        &self,
+        ordered: Option<OrderedLfsLocks>,
+        from: u64,
+        limit: usize,
+        is_wanted: impl Fn(u64, &LfsLock) -> bool + Send + 'static,
+    ) -> Result<LfsLockPage, LfsErrorResponse> {
+        let voted = match ordered {
+            Some(ordered) => ordered.list().await.map_err(|e| lock_error_response(&e))?,
+            None => Vec::new(),
+        };
+        self.with_locks(move |locks| {
+            let mut page = locks.list(from, limit, &is_wanted);
+            page.fill(
+                voted
+                    .into_iter()
+                    .filter(|(id, lock)| *id >= from && is_wanted(*id, lock)),
+                limit,
+            );
+            Ok(page)
+        })
+        .await
     }
 
     /// Runs `work` on a volume's locks on a blocking thread.
@@ -124,6 +182,7 @@ fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
         LfsLockError::Path(_) => StatusCode::UNPROCESSABLE_ENTITY,
         LfsLockError::TooMany => StatusCode::INSUFFICIENT_STORAGE,
         LfsLockError::Absent(_) => StatusCode::NOT_FOUND,
+        LfsLockError::Voters(_) => StatusCode::SERVICE_UNAVAILABLE,
         LfsLockError::NotOwner(_) | LfsLockError::NotAdmin(_) => StatusCode::FORBIDDEN,
         LfsLockError::Io(what, e) => return io_refusal(what, e).into(),
     };

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LOCK_PATH_BYTES_MAX, LOCKS_MAX};
 use crate::base::{calendar, durable, format};
+use crate::model::lease::LeaseRefusal;
 
 /// A lock on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +65,8 @@ pub(super) enum LfsLockError {
     NotAdmin(String),
     #[error("could not {0}")]
     Io(&'static str, #[source] io::Error),
+    #[error(transparent)]
+    Voters(#[from] LeaseRefusal),
 }
 
 /// A page of a lock listing.
@@ -72,6 +75,17 @@ pub(super) struct LfsLockPage {
     pub(super) locks: Vec<(u64, LfsLock)>,
     /// The first id of the next page, if any.
     pub(super) next: Option<u64>,
+}
+
+impl LfsLockPage {
+    /// Fills the page up to `limit` with locks whose ids ascend and follow all of its own.
+    pub(super) fn fill(&mut self, mut locks: impl Iterator<Item = (u64, LfsLock)>, limit: usize) {
+        if self.next.is_none() {
+            let room = limit.saturating_sub(self.locks.len());
+            self.locks.extend(locks.by_ref().take(room));
+            self.next = locks.next().map(|(id, _)| id);
+        }
+    }
 }
 
 /// The locks of a volume, backed by a file.
@@ -110,6 +124,17 @@ impl LfsLockTable {
             .map_err(|e| LfsLockError::Io("write the locks", e))
     }
 
+    /// Fails unless `path` is valid and has no lock in this table.
+    pub(super) fn require_free(&self, path: &str) -> Result<(), LfsLockError> {
+        if !is_path(path) {
+            return Err(LfsLockError::Path(path.chars().take(200).collect()));
+        }
+        match self.stored.locks.iter().find(|(_, l)| l.path == path) {
+            Some((id, lock)) => Err(LfsLockError::AlreadyLocked(*id, lock.clone())),
+            None => Ok(()),
+        }
+    }
+
     /// Takes a lock.
     pub(super) fn lock(
         &mut self,
@@ -117,12 +142,7 @@ impl LfsLockTable {
         owner: &str,
         now: i64,
     ) -> Result<(u64, LfsLock), LfsLockError> {
-        if !is_path(path) {
-            return Err(LfsLockError::Path(path.chars().take(200).collect()));
-        }
-        if let Some((id, lock)) = self.stored.locks.iter().find(|(_, l)| l.path == path) {
-            return Err(LfsLockError::AlreadyLocked(*id, lock.clone()));
-        }
+        self.require_free(path)?;
         if self.stored.locks.len() >= LOCKS_MAX {
             return Err(LfsLockError::TooMany);
         }
@@ -169,11 +189,10 @@ impl LfsLockTable {
         is_wanted: impl Fn(u64, &LfsLock) -> bool,
     ) -> LfsLockPage {
         let all = self.stored.locks.range(from..);
-        let mut wanted = all.filter(|(id, l)| is_wanted(**id, l));
-        let page = wanted.by_ref().take(limit);
-        let locks = page.map(|(id, lock)| (*id, lock.clone())).collect();
-        let next = wanted.next().map(|(id, _)| *id);
-        LfsLockPage { locks, next }
+        let wanted = all.filter(|(id, l)| is_wanted(**id, l));
+        let mut page = LfsLockPage::default();
+        page.fill(wanted.map(|(id, lock)| (*id, lock.clone())), limit);
+        page
     }
 }
 

@@ -194,7 +194,11 @@ impl VolumePlace<'_> {
     }
 
     pub(super) fn call(&self) -> FilesCall {
-        FilesCall::new(self.request.credentials(), self.volume.clone(), DEMAND)
+        // The page must stay readable without a majority of the voters.
+        FilesCall {
+            is_plain_read: true,
+            ..FilesCall::new(self.request.credentials(), self.volume.clone(), DEMAND)
+        }
     }
 
     pub(super) async fn stat(&self, at: Option<&str>) -> FilesResult<EntryDescription> {

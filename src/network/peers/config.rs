@@ -43,6 +43,8 @@ pub struct PeerConfig {
     pub link_idle_max: Duration,
     /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
+    /// Set while the cell has ordered directories, where an older release would write without the lease.
+    pub needs_ordering: Arc<AtomicBool>,
     /// Supervises the tasks that live as long as the network.
     pub jobs: Jobs,
 }
@@ -63,6 +65,7 @@ impl PeerConfig {
             join_dial_timeout: timeouts::DIAL,
             reach: ReachOptions::default(),
             refuses_first_release: Arc::default(),
+            needs_ordering: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
             small_cell_members_max: SMALL_CELL_MEMBERS_MAX,

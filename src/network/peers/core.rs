@@ -531,7 +531,12 @@ impl PeerContext {
                 chain: log.chain(self.me),
                 addrs: [
                     self.own_addrs(),
-                    vec![SCALABLE_MARK, RESUME_MARK, ROUTES_MARK],
+                    vec![
+                        SCALABLE_MARK,
+                        RESUME_MARK,
+                        ROUTES_MARK,
+                        super::hello::ORDERING_MARK,
+                    ],
                 ]
                 .concat(),
                 boot: self.generation,
@@ -550,7 +555,11 @@ impl PeerContext {
                 self.with_log(|r| check_membership(r, node, hello))?;
                 let refuses = self.config.refuses_first_release.load(Ordering::Relaxed);
                 // That release shows this refusal as "install the same release of cellfs on both".
-                match refuses && !hello.addrs.contains(&SCALABLE_MARK) {
+                match refuses && !hello.addrs.contains(&SCALABLE_MARK)
+                    || self.config.needs_ordering.load(Ordering::Relaxed)
+                        && !hello.addrs.contains(&super::hello::ORDERING_MARK)
+                        && self.may_write(node)
+                {
                     true => Err(PeerRefusal::Malformed),
                     false => Ok(()),
                 }

@@ -34,6 +34,9 @@ pub(crate) const RESUME_MARK: SocketAddr =
 /// Like [`SCALABLE_MARK`]; says that the sender takes forwarded packets and reports of its address.
 pub(crate) const ROUTES_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 3), 0));
+/// Like [`SCALABLE_MARK`]; says that the sender respects ordered directories.
+pub(crate) const ORDERING_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 4), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 

@@ -72,6 +72,10 @@ pub enum RequestKind {
     Unavailable = question(30, 5),
     /// What the member has yet to download.
     Backlog = question(30, 6),
+    /// A commit for a voter to store before it is accepted.
+    StoreProposal = question(30, 7),
+    /// Whether a directory can become ordered.
+    BeginOrdering = question(30, 8),
     /// The member's clock.
     Clock = question(31, 0),
     /// The commits that have expired on the member.
@@ -88,6 +92,12 @@ pub enum RequestKind {
     Turn = byte(36),
     /// Chunks of a file that is still being written.
     EarlyChunks = byte(37),
+    /// A message between the voters of ordered directories.
+    Voter = byte(38),
+    /// A call to the voters' leader.
+    VoterGroup = byte(39),
+    /// The lease of an ordered directory.
+    Recall = byte(40),
 }
 
 /// How a single value travels back.

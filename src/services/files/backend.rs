@@ -13,6 +13,7 @@ use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, W
 use super::upload::ReceivedBody;
 use crate::base::access::AccessGrant;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::LeaseId;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::fs::by_path::{PathChange, PathStatus};
@@ -39,6 +40,32 @@ pub(super) trait FilesBackend: Send + Sync {
     fn volume_name(&self, id: &VolumeName) -> VolumeName {
         id.clone()
     }
+
+    /// Returns the lease of the ordered directory that a path lies in, or is. Does not block.
+    fn lease_at(&self, _volume: &VolumeName, _path: &VolumePath) -> Option<LeaseId> {
+        None
+    }
+
+    /// Brings the accepted state of an ordered directory here. Returns `false` if the node lacks the volume.
+    async fn prepare_ordered_read(
+        &self,
+        _volume: &VolumeName,
+        _lease: LeaseId,
+    ) -> FilesResult<bool> {
+        Ok(false)
+    }
+
+    /// Lists the other members that should serve a write in an ordered directory, the best one first.
+    async fn list_writers(
+        &self,
+        _volume: &VolumeName,
+        _lease: LeaseId,
+    ) -> FilesResult<Vec<NodeId>> {
+        Ok(Vec::new())
+    }
+
+    /// Notes that the member which was taken for the holder of a lease has failed a write.
+    fn doubt_holder(&self, _lease: LeaseId) {}
 
     /// Fails if the node takes no writes, or the level exceeds the cell.
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
@@ -105,7 +132,7 @@ pub(super) trait FilesBackend: Send + Sync {
         &self,
         grant: &AccessGrant,
         target: (&VolumeName, ConsistencyDemand),
-        operation: WriteOperation,
+        operation: (WriteOperation, Option<String>),
         bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt>;
 }

@@ -6,6 +6,7 @@ use super::link::LeaderStream;
 use super::upload::ReceivedBody;
 use crate::base::access::AccessGrant;
 use crate::base::consistency::ConsistencyDemand;
+use crate::base::consistency::ConsistencyLevel;
 use crate::base::id::{NodeId, VolumeName};
 use crate::services::levels::reports::ReplicaReport;
 
@@ -24,12 +25,16 @@ pub(crate) enum ClientCredentials {
 #[derive(Clone)]
 pub(crate) struct VouchedGrant(pub(super) AccessGrant);
 
-/// One call of an operation. The gateway fills the first three fields, and the service the others,
+/// One call of an operation. The gateway fills the first five fields, and the service the others,
 /// also when the operation fails.
 pub(crate) struct FilesCall {
     pub(crate) credentials: ClientCredentials,
     pub(crate) volume: VolumeName,
     pub(crate) demand: ConsistencyDemand,
+    /// Makes a write in an ordered directory take effect at most once.
+    pub(crate) request_id: Option<String>,
+    /// The client accepts an outdated answer from an ordered directory.
+    pub(crate) is_plain_read: bool,
     /// The leader that has answered in place of this node.
     pub(crate) leader: Option<NodeId>,
     /// The members whose versions a read at a level has seen.
@@ -51,6 +56,13 @@ pub(crate) struct OldLeader {
 }
 
 impl FilesCall {
+    /// Drops the level `leader` in an ordered directory, which promises more.
+    pub(super) fn forgo_leader(&mut self) {
+        if self.demand.level == ConsistencyLevel::Leader {
+            self.demand.level = ConsistencyLevel::Lazy;
+        }
+    }
+
     pub(crate) fn new(
         credentials: ClientCredentials,
         volume: VolumeName,
@@ -60,6 +72,8 @@ impl FilesCall {
             credentials,
             volume,
             demand,
+            request_id: None,
+            is_plain_read: false,
             leader: None,
             consulted: None,
             old_leader: None,

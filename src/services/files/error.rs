@@ -13,6 +13,7 @@ use crate::base::path::VolumePath;
 use crate::control::failure::CommandError;
 use crate::fs::by_path::{PathError, PathRefusal};
 use crate::model::history::HistoryError;
+use crate::model::lease::LeaseRefusal;
 use crate::services::leaders::LeadError;
 use crate::services::levels::reports::ReplicaReport;
 use crate::services::volumes::large_file_index::LargeFileIndexError;
@@ -78,6 +79,13 @@ pub(crate) enum FilesError {
     /// The leader may or may not have applied the operation.
     #[error("the leader has not answered in time")]
     LeaderSilent,
+    /// The variant says whether a change may still take effect.
+    #[error(transparent)]
+    Lease(#[from] LeaseRefusal),
+    #[error("{0}")]
+    BreaksOrder(String),
+    #[error("an earlier, different request had the same id")]
+    ReusedRequestId,
     #[error("there is no volume {0}")]
     NoVolume(VolumeName),
     /// Holds the names of the volume's hosts.
@@ -164,6 +172,11 @@ impl From<VolumeError> for FilesError {
             error if error.is_full() => Self::DiskFull,
             VolumeError::ReadOnly => Self::ReadOnlyNode,
             VolumeError::Expired => Self::ContentExpired,
+            VolumeError::Lease(refusal) => Self::Lease(refusal),
+            VolumeError::BreaksOrder(why) => Self::BreaksOrder(why),
+            VolumeError::NeedsLeases(_) => Self::Lease(LeaseRefusal::Unavailable(
+                "its ordering has just begun".into(),
+            )),
             VolumeError::Purged => Self::ContentPurged,
             VolumeError::Stopped => Self::NodeGoing(error.to_string()),
             error => Self::failed(error),

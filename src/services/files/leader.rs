@@ -23,6 +23,7 @@ use super::operation::{FilesSubject, PathContents, ReadTarget};
 use super::upload::ReceivedBody;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::LeaseId;
 use crate::base::id::NodeId;
 use crate::base::path::VolumePath;
 use crate::base::timeouts;
@@ -52,6 +53,15 @@ fn leader_timeout(demand: ConsistencyDemand, bodies: &[ReceivedBody]) -> Duratio
 
 fn leader_lost(error: io::Error) -> FilesError {
     FilesError::LeaderLost(error.to_string())
+}
+
+fn forward_grant(call: &FilesCall, grant: &AccessGrant) -> ForwardedGrant {
+    ForwardedGrant {
+        name: grant.name.clone(),
+        may_write: grant.rights >= AccessRights::Write,
+        volume: call.volume.clone(),
+        path: grant.path.as_bytes().to_vec(),
+    }
 }
 
 /// A leader that has accepted, and waits for the operation.
@@ -113,12 +123,7 @@ impl Files {
         if call.demand.level != ConsistencyLevel::Leader || is_forwarded {
             return Ok(None);
         }
-        let grant = ForwardedGrant {
-            name: grant.name.clone(),
-            may_write: grant.rights >= AccessRights::Write,
-            volume: call.volume.clone(),
-            path: grant.path.as_bytes().to_vec(),
-        };
+        let grant = forward_grant(call, grant);
         // Any node can judge safely, so the first path alone chooses the leader of a batch.
         let key = subjects.first().map(|it| it.key()).unwrap_or_default();
         for owner in rank_owners(&call.volume, &key, self.backend.hosts(&call.volume)) {
@@ -136,6 +141,28 @@ impl Files {
                     return Err(FilesError::LeaderTooOld);
                 }
                 ForwardOutcome::AcceptedHttp(_) | ForwardOutcome::Declined => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Connects to the holder of a lease. Returns `None` if this node is to get the lease and answer.
+    pub(super) async fn find_holder(
+        &self,
+        call: &mut FilesCall,
+        grant: &AccessGrant,
+        lease: LeaseId,
+    ) -> FilesResult<Option<AcceptedLeader>> {
+        if matches!(call.credentials, ClientCredentials::Forwarded(_)) {
+            return Ok(None);
+        }
+        for node in self.backend.list_writers(&call.volume, lease).await? {
+            if let ForwardOutcome::Accepted(link) =
+                self.backend.offer(node, &forward_grant(call, grant)).await
+            {
+                // The holder may have to sit out an election.
+                call.demand.timeout = call.demand.timeout.max(timeouts::TRANSFER);
+                return Ok(Some(AcceptedLeader(node, link)));
             }
         }
         Ok(None)
@@ -212,6 +239,11 @@ impl Files {
                 link.send_json(self.stat(call, path, at).await).await?;
             }
             ForwardedOperation::Write(operation) => {
+                let result = self.write(call, operation, &mut link).await;
+                link.send_json(result).await?;
+            }
+            ForwardedOperation::WriteOnce(operation, id) => {
+                call.request_id = Some(id);
                 let result = self.write(call, operation, &mut link).await;
                 link.send_json(result).await?;
             }

@@ -89,6 +89,8 @@ pub(super) enum ForwardedOperation {
     Stat(VolumePath, Option<String>),
     Read(ReadTarget),
     Write(WriteOperation),
+    /// A write in an ordered directory, with the id of its request.
+    WriteOnce(WriteOperation, String),
 }
 
 /// How a member has answered the offer to lead.

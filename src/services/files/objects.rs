@@ -200,6 +200,7 @@ impl FilesStore {
     ) -> FilesResult<LocalWrite> {
         let entry = self.objects.record_object(volume, object, fate).await?;
         Ok(LocalWrite {
+            has_committed: false,
             receipt: WriteReceipt {
                 entries: vec![written],
                 ..WriteReceipt::default()

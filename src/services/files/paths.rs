@@ -30,6 +30,7 @@ use crate::services::objects::SharedObjectBytes;
 use crate::services::volumes::large_file_index::head_id;
 use crate::volume::Volume;
 use crate::volume::inode::InodeContent;
+use crate::volume::ordered::CommitMode;
 
 /// Reads a large file, and fetches missing chunks from other nodes.
 struct LargeFileReader {
@@ -81,7 +82,7 @@ impl FilesStore {
         grant: &AccessGrant,
         name: &VolumeName,
         batch: Vec<(PathChange, ReceivedBody)>,
-        level: ConsistencyLevel,
+        (level, mode): (ConsistencyLevel, CommitMode),
     ) -> FilesResult<LocalWrite> {
         // The node may have begun to leave during the upload.
         self.check_takes_writes()?;
@@ -118,7 +119,14 @@ impl FilesStore {
             author: grant.name.clone(),
             is_confined: !grant.path.is_root(),
         };
-        let (created, view, missing) = match self.edits.edit(&volume, request) {
+        // A directory that exists already needs no commit.
+        let has_committed = request.changes.iter().any(|it| {
+            !matches!(
+                it.0.edit,
+                PathEdit::MakeDirectory(_) | PathEdit::SetAttributes(_)
+            )
+        });
+        let (created, view, missing) = match self.edits.edit(&volume, request, mode) {
             Ok(done) => (done.created, done.view, None),
             Err(missing @ PathError::Refused(PathRefusal::NotFound(_))) if removes_source => {
                 (vec![false], volume.view(), Some(missing.into()))
@@ -151,6 +159,7 @@ impl FilesStore {
         Ok(LocalWrite {
             receipt,
             claim,
+            has_committed: has_committed && missing.is_none(),
             missing,
         })
     }

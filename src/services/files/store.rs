@@ -20,6 +20,7 @@ use super::upload::ReceivedBody;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::config::NodeOptions;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use crate::base::id::LeaseId;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::fs::by_path::{EditQueue, PathChange, PathEdit, PathReader, PathStatus, PathVisibility};
@@ -31,10 +32,12 @@ use crate::services::levels::reports::{LocateReport, ReplicaReport};
 use crate::services::levels::wire::ReplicaClaim;
 use crate::services::members::MemberService;
 use crate::services::objects::ObjectService;
+use crate::services::ordering::OrderingService;
 use crate::services::roles::RoleService;
 use crate::services::tokens::TokenService;
 use crate::services::volumes::VolumeService;
 use crate::volume::Volume;
+use crate::volume::ordered::CommitMode;
 
 /// The handles of [`super::Files`]. Only the service can call its methods.
 pub(crate) struct FilesStore {
@@ -44,6 +47,7 @@ pub(crate) struct FilesStore {
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
+    pub(crate) ordering: Arc<OrderingService>,
     pub(crate) levels: Arc<LevelService>,
     pub(crate) leaders: Arc<LeaderService>,
     pub(crate) approval: Arc<ApprovalService>,
@@ -176,6 +180,33 @@ impl FilesBackend for Arc<FilesStore> {
 
     fn volume_name(&self, id: &VolumeName) -> VolumeName {
         self.volumes.name_of(id)
+    }
+
+    fn lease_at(&self, volume: &VolumeName, path: &VolumePath) -> Option<LeaseId> {
+        self.ordering.lease_at(volume, path)
+    }
+
+    async fn prepare_ordered_read(&self, volume: &VolumeName, lease: LeaseId) -> FilesResult<bool> {
+        let Some(volume) = self.volumes.get(volume) else {
+            return Ok(false);
+        };
+        Ok(self
+            .ordering
+            .prepare_read(&volume, lease)
+            .await
+            .map(|()| true)?)
+    }
+
+    async fn list_writers(&self, volume: &VolumeName, lease: LeaseId) -> FilesResult<Vec<NodeId>> {
+        let mut writers = Vec::from_iter(self.ordering.find_holder(lease).await?);
+        if !self.volumes.stores(volume) {
+            writers.extend(self.hosts(volume));
+        }
+        Ok(writers)
+    }
+
+    fn doubt_holder(&self, lease: LeaseId) {
+        self.ordering.doubt_holder(lease);
     }
 
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()> {
@@ -334,7 +365,7 @@ impl FilesBackend for Arc<FilesStore> {
         &self,
         grant: &AccessGrant,
         (volume, demand): (&VolumeName, ConsistencyDemand),
-        operation: WriteOperation,
+        (operation, request_id): (WriteOperation, Option<String>),
         mut bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt> {
         self.check_stored(volume)?;
@@ -342,12 +373,23 @@ impl FilesBackend for Arc<FilesStore> {
         let done = match operation {
             WriteOperation::Paths(changes) => {
                 let turn = self.leaders.turn_for(volume, &changes, demand).await?;
+                let paths = changes
+                    .iter()
+                    .flat_map(|it| [&it.path].into_iter().chain(it.destination()));
+                let mode = self.ordering.mode_for(volume, paths);
                 let (grant, volume) = (grant.clone(), volume.clone());
                 let batch = changes.into_iter().zip(bodies).collect();
                 // The commit goes on if the client disconnects, and the turn must last as long.
                 let commit = move |it: &FilesStore| {
                     let _turn = turn;
-                    it.commit(&grant, &volume, batch, demand.level)
+                    match mode {
+                        CommitMode::Ordinary => {
+                            it.commit(&grant, &volume, batch, (demand.level, mode))
+                        }
+                        _ => {
+                            it.commit_ordered((&grant, &volume, demand), (batch, request_id), mode)
+                        }
+                    }
                 };
                 self.on_disk(commit).await?
             }
@@ -388,4 +430,6 @@ pub(super) struct LocalWrite {
     pub(super) claim: ReplicaClaim,
     /// What was to go was missing, perhaps because an earlier attempt has succeeded.
     pub(super) missing: Option<FilesError>,
+    /// Whether a commit was certainly made.
+    pub(super) has_committed: bool,
 }

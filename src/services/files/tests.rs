@@ -217,7 +217,7 @@ impl FilesBackend for FakeBackend {
         &self,
         grant: &AccessGrant,
         _: (&VolumeName, ConsistencyDemand),
-        _: WriteOperation,
+        _: (WriteOperation, Option<String>),
         bodies: Vec<ReceivedBody>,
     ) -> FilesResult<WriteReceipt> {
         self.note(format!("write as {}", grant.name))?;

@@ -28,8 +28,11 @@ command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT);
 pub struct ForgetCommand {
     /// The node's id, id prefix or name.
     pub node: String,
+    /// Whether to forget a voter although no majority can replace it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
-command!(ForgetCommand, "forget" => MemberEntry);
+command!(ForgetCommand, "forget" => MemberEntry, NO_TIMEOUT);
 
 /// Returns the progress of a node that goes, or null if that node cannot be asked.
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,8 +71,8 @@ impl HandoverService {
         table.add(self, |this, LeaveCommand { force }| async move {
             this.leaving.leave(force).await
         });
-        table.add(self, |this, ForgetCommand { node }| async move {
-            this.forget(&node).await
+        table.add(self, |this, ForgetCommand { node, force }| async move {
+            this.forget(&node, force).await
         });
         table.add(self, |this, HandoverCommand { node }| async move {
             Ok(this.giver.progress_of(this.find_subject(node)?).await)
@@ -84,6 +87,9 @@ impl HandoverService {
         });
         table.add(self, |this, AwaitDrainCommand { node }| async move {
             let subject = this.find_subject(Some(node))?;
+            if this.giver.roles.is_draining(subject) {
+                this.ordering.replace_voter(subject).await?;
+            }
             let drained = this.giver.wait(subject, HandoverGoal::ContentSoFar).await;
             drained.map_err(|why| {
                 let name = this.members.name_of(subject);

@@ -2,15 +2,27 @@
 
 use super::HandoverService;
 use crate::base::id::NodeId;
-use crate::control::failure::CommandResult;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::services::members::commands::{MemberEntry, member_info};
 use crate::services::members::find_member;
 
 impl HandoverService {
     /// Removes a node from the cell, and returns its entry.
-    pub(crate) async fn forget(&self, node: &str) -> CommandResult<MemberEntry> {
+    pub(crate) async fn forget(&self, node: &str, force: bool) -> CommandResult<MemberEntry> {
         let p = self.members.require_peers()?;
         let id = find_member(p, node)?;
+        if id != self.members.id()
+            && let Err(error) = self.ordering.replace_voter(id).await
+            && !force
+        {
+            let what = format!(
+                "{} is a voter, and cannot be replaced now: {}",
+                self.members.name_of(id),
+                error.what
+            );
+            let hint = "start the other voters. If a majority is lost for good, add --force, and then run: cellfs order --recover";
+            return Err(CommandError::failed(what).hint(hint));
+        }
         let heads = self.heads_of(id);
         p.forget(id, heads).await?;
         let found = p.members().into_iter().find(|m| m.node == id);

@@ -13,6 +13,7 @@ use crate::services::blocking::Blocking;
 use crate::services::copies::pass_trigger::PassTrigger;
 use crate::services::copies::placement::PlacementService;
 use crate::services::members::MemberService;
+use crate::services::ordering::OrderingService;
 use crate::services::roles::RoleService;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::{MountedFolders, VolumeService};
@@ -34,6 +35,7 @@ pub(crate) struct LeaveService {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) passes: Arc<PassTrigger>,
     pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) ordering: Arc<OrderingService>,
     pub(crate) giver: Arc<ContentGiver>,
 }
 
@@ -101,6 +103,7 @@ impl LeaveService {
         let mut attempt = None;
         if !force && self.members.require_peers()?.is_member(self.members.id()) {
             self.require_successor()?;
+            self.ordering.replace_voter(self.members.id()).await?;
             attempt = Some(LeaveAttempt::begin(self).await?);
             // Wait once before unmounting, so the folders stay mounted if the handover fails.
             self.hand_over(HandoverGoal::ContentSoFar).await?;
@@ -140,6 +143,10 @@ impl LeaveService {
         })
         .await?;
         if hands_over {
+            self.ordering
+                .step_down(true)
+                .await
+                .map_err(|it| it.hint(format!("try again when they do; {FORCE_HINT}")))?;
             self.hand_over(HandoverGoal::NothingLeft).await?;
             self.require_successor()?;
             self.hand_over_settings().await?;

@@ -43,7 +43,9 @@ pub(crate) struct LossFinder {
 /// Names what never leaves a node. Blocking.
 fn describe_local_paths(volume: &Volume) -> Option<String> {
     let local = volume.local_entries().map_or(0, |it| it.len());
-    let count = local + volume.kept_aside().map_or(0, |it| it.1);
+    let count = local
+        + volume.kept_aside().map_or(0, |it| it.1)
+        + crate::volume::ordered::set_aside::list(volume.dir()).len();
     (count > 0).then(|| {
         let (name, paths) = (
             volume.name(),

@@ -64,6 +64,9 @@ pub struct NodeStatus {
     /// The damage that the node has found and repaired since its start, in sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repairs: Vec<String>,
+    /// The ordered directories and their voters, if the cell has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordering: Option<crate::services::ordering::reports::OrderingStatus>,
     /// The background jobs.
     #[serde(default)]
     pub jobs: Vec<JobReport>,

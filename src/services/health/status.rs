@@ -79,6 +79,7 @@ impl HealthService {
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
+        warnings.extend(self.ordering.list_troubles());
         warnings.extend(self.checkout.list_failures());
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(crate::base::git_program::describe_absence());
@@ -89,6 +90,7 @@ impl HealthService {
         let mut volumes = Vec::new();
         for volume in self.volumes.all() {
             warnings.extend(self.volumes.attribute_warnings(&volume));
+            warnings.extend(self.ordering.list_warnings(&volume));
             volumes.push(self.volume_status(&volume, &mut warnings));
         }
         NodeStatus {
@@ -115,6 +117,7 @@ impl HealthService {
             transfer: self.transfer_status(),
             copies: self.placement.copies_status(),
             repairs: self.scrub.describe_repairs(),
+            ordering: self.ordering.status(),
         }
     }
 

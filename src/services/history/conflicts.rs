@@ -15,6 +15,8 @@ use crate::base::path::VolumePath;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::history_tip;
 use crate::model::history::resolve;
+use crate::model::history::snapshot::VolumeSnapshot;
+use crate::model::merge::databases;
 use crate::model::record::model::FileKind;
 use crate::services::volumes::commands::{PathRequest, ref_conflicts};
 use crate::services::volumes::reports::ConflictReport;
@@ -35,6 +37,30 @@ fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -
         use_current_name(&mut v.name, &v.node, names);
     }
     c
+}
+
+/// Refuses to put another version of a database beside the journal of the present one, or without its own.
+fn refuse_database_with_journal(
+    conflict: &impl Serialize,
+    snapshot: &VolumeSnapshot,
+) -> CommandResult<()> {
+    let conflict: ConflictReport = convert_via_json(conflict)?;
+    for version in conflict.main.iter().chain(&conflict.copies) {
+        let mut names = version.path.names();
+        for name in names.pop().iter().flat_map(databases::sidecar_names) {
+            let path = VolumePath::from_names(&names).join(&name);
+            let sidecar = snapshot
+                .find(&path)?
+                .filter(|it| !it.name.as_bytes().ends_with(databases::SHARED_MEMORY));
+            if sidecar.is_some_and(|it| snapshot.size(&it).is_ok_and(|size| size > 0)) {
+                let what = format!("{path} holds a part of the database {}", version.path);
+                return Err(CommandError::failed(what).hint(
+                    "close the database, run `sqlite3 FILE 'pragma integrity_check'` on each version, and mv the one to keep",
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl HistoryService {
@@ -70,6 +96,11 @@ impl HistoryService {
         Ok(ConflictPage {
             warnings: if skip == 0 {
                 self.volumes.conflict_warnings(&v, &out)
+            } else {
+                Vec::new()
+            },
+            set_aside: if skip == 0 {
+                crate::volume::ordered::set_aside::list(v.dir())
             } else {
                 Vec::new()
             },
@@ -113,7 +144,7 @@ impl HistoryService {
         };
         let at = path.clone();
         v.flush_path(&path)?;
-        let made = v.apply_changes(move |view, stage, _| {
+        let made = v.apply_changes_at(&path, move |view, stage, _| {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);
             for (version, tag) in &what.seen {
@@ -142,6 +173,9 @@ impl HistoryService {
                 }
                 (None, None) => return Err(CommandError::bug("nothing to take")),
             };
+            if !matches!(take, resolve::ConflictChoice::Main) {
+                refuse_database_with_journal(&history.conflict(&now, &at)?, &current)?;
+            }
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
                 Ok(())

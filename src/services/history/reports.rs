@@ -111,9 +111,12 @@ pub struct ConflictPage {
     /// Mistakes in `.gitattributes` files, and encodings that prevent a merge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The directories on this node with changes that the voters of an ordered directory never accepted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<PathBuf>,
 }
 
-/// A conflict's versions, exported to files for editing.
+///  A conflict's versions, exported to files for editing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictCheckout {
     /// The conflict.

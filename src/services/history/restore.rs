@@ -307,7 +307,7 @@ impl HistoryService {
             .collect();
         let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
         content.large = Some(verify_large(self, &volume, heads, &expired));
-        let made = volume.apply_changes(move |view, stage, mint| {
+        let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
                 Ok(())

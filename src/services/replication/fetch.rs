@@ -16,8 +16,11 @@ use super::ReplicationService;
 use super::fetch_handle::{FetchHandle, FetchReader};
 use super::segments::SegmentInbox;
 use super::wire::{ClosureRequest, StreamRequest, StreamTerms, read_ids};
+use crate::base::id::NodeId;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::stamp::Dot;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::model::lease::OrderedHead;
 use crate::network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
 use crate::network::replicator::machine::WantedHead;
 use crate::network::replicator::stream::spool::{FetchSpool, SpooledFetch};
@@ -31,6 +34,7 @@ use crate::storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
 use crate::volume::error::VolumeError;
+use crate::volume::removal::ReceivedRemovals;
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -162,6 +166,7 @@ async fn fetch_into(
         service: service.clone(),
         volume: volume.clone(),
         under_way: under_way.clone(),
+        purpose: FetchPurpose::Admit,
     };
     let work = tokio::task::spawn_blocking(move || fetch.run(rest));
     work.await.map_err(|e| FetchError::Node(e.to_string()))?
@@ -181,7 +186,7 @@ fn admit_inline_packs(
             rest.push(head);
             continue;
         };
-        match store_inline_pack(volume, pack, &head) {
+        match store_inline_pack(volume, pack, (&head, FetchPurpose::Admit)) {
             Ok(judged) => {
                 here.extend(judged.valid);
                 under_way.record_false_announcements(judged.refuted);
@@ -203,7 +208,7 @@ fn admit_inline_packs(
 fn store_inline_pack(
     volume: &Volume,
     pack: Vec<u8>,
-    head: &HeadAnnouncement,
+    (head, purpose): (&HeadAnnouncement, FetchPurpose),
 ) -> Result<VerifiedHeads, FetchError> {
     let repo = &**volume.repo();
     if repo.has(&head.id).unwrap_or(false) {
@@ -214,13 +219,88 @@ fn store_inline_pack(
     objects
         .iter()
         .for_each(|(id, object)| arrived.insert(*id, object.clone()));
-    volume.remover().screen_heads(&arrived, &judged.valid)?;
+    purpose.screen(volume, &arrived, &judged.valid)?;
     volume.store().hold(pack, objects)?;
     Ok(judged)
 }
 
+/// What becomes of fetched heads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FetchPurpose {
+    Admit,
+    /// The heads are commits of an ordered directory, which count only once the voters have accepted them.
+    Store,
+}
+
+impl FetchPurpose {
+    fn screen(
+        self,
+        volume: &Volume,
+        objects: &dyn ObjectStore,
+        heads: &[Oid],
+    ) -> Result<ReceivedRemovals, VolumeError> {
+        match volume.remover().screen_heads(objects, heads) {
+            // The author can apply a purge only to an accepted commit. Whoever admits it does so too.
+            Err(VolumeError::PredatesPurge) if self == Self::Store => Ok(ReceivedRemovals {
+                objects: volume.removals()?.objects.clone(),
+                predates_cut: false,
+            }),
+            screened => screened,
+        }
+    }
+}
+
+impl ReplicationService {
+    /// Stores commits that nobody has announced, without admitting them. Fetches what `packs` lack. Blocking.
+    pub(crate) fn store_unannounced(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        (from, heads): (NodeId, &[OrderedHead]),
+        packs: Vec<(OrderedHead, Vec<u8>)>,
+    ) -> CommandResult<()> {
+        let describe = |head: &OrderedHead| HeadAnnouncement {
+            volume: volume.name().clone(),
+            node: head.node,
+            branch: head.dot.branch,
+            seq: head.dot.seq,
+            id: head.id,
+            signature: Vec::new(),
+        };
+        for (head, pack) in packs {
+            if let Err(error) =
+                store_inline_pack(volume, pack, (&describe(&head), FetchPurpose::Store))
+            {
+                tracing::debug!(%error, "cannot use the pack of a proposal");
+            }
+        }
+        let is_missing = |it: &&OrderedHead| !volume.repo().has(&it.id).unwrap_or(false);
+        let want = Vec::from_iter(heads.iter().filter(is_missing).map(describe));
+        if want.is_empty() {
+            return Ok(());
+        }
+        let (service, under_way) = (self.clone(), Arc::new(FetchHandle::new(from)));
+        let watch = Handle::current().spawn(under_way.clone().cancel_if_silent());
+        let fetch = PeerFetch {
+            service,
+            volume: volume.clone(),
+            under_way,
+            purpose: FetchPurpose::Store,
+        };
+        // Without a spool, no later fetch can take these heads for announced ones.
+        let view = volume.view();
+        let done = fetch.begin(&want, HaveSet::new(view.head_ids(), view.seen()), None);
+        watch.abort();
+        done.map_err(CommandError::failed)?;
+        match heads.iter().any(|it| is_missing(&it)) {
+            true => Err(CommandError::failed(FetchError::NotHere)),
+            false => Ok(()),
+        }
+    }
+}
+
 /// A fetch from one peer. Its methods block.
 struct PeerFetch {
+    purpose: FetchPurpose,
     service: Arc<ReplicationService>,
     volume: Arc<Volume>,
     under_way: Arc<FetchHandle>,
@@ -414,9 +494,9 @@ impl PeerFetch {
         let (volume, repo) = (&self.volume, self.volume.repo());
         self.under_way.mark_received();
         let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
-        let removals = volume
-            .remover()
-            .screen_heads(&pack.layered_over(repo), &judged.valid)?;
+        let removals = self
+            .purpose
+            .screen(volume, &pack.layered_over(repo), &judged.valid)?;
         let store = volume.store();
         let held_lasts = || store.sync(store.last()).map_err(io::Error::other);
         match pack.admit_around(repo, &judged.roots, &removals.objects, held_lasts) {
@@ -431,7 +511,9 @@ impl PeerFetch {
     fn admit(&self, judged: VerifiedHeads) -> Result<(), FetchError> {
         self.under_way.mark_received();
         self.under_way.record_false_announcements(judged.refuted);
-        self.volume.admit(judged.valid)?;
+        if self.purpose == FetchPurpose::Admit {
+            self.volume.admit(judged.valid)?;
+        }
         Ok(())
     }
 }

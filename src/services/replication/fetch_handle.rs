@@ -94,6 +94,17 @@ impl FetchHandle {
         self.cancel_token.cancel();
     }
 
+    /// Cancels a fetch that the replicator does not watch, once its peer is silent.
+    pub(crate) async fn cancel_if_silent(self: Arc<Self>) {
+        let mut bytes = 0;
+        loop {
+            tokio::time::sleep(timeouts::INQUIRY).await;
+            if !self.is_alive_since(&mut bytes) {
+                return self.cancel();
+            }
+        }
+    }
+
     /// Waits until the fetch is cancelled.
     pub(crate) async fn cancelled(&self) {
         self.cancel_token.cancelled().await;

@@ -134,7 +134,12 @@ fn serve(
     let mut to = io::BufWriter::with_capacity(64 << 10, writer);
     let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
     let volume = service.volumes.get(&request.volume);
-    let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.remover().servable_heads(&want));
+    let want = (volume.as_ref()).map_or_else(Vec::new, |it| {
+        // Only a voter asks for a proposal, which can predate a cut or a purge.
+        let (proposed, others): (Vec<Oid>, Vec<Oid>) =
+            want.iter().partition(|id| it.ordered().is_proposed(id));
+        [proposed, it.remover().servable_heads(&others)].concat()
+    });
     write_ids(&mut to, &want)?;
     // Flush now to show liveness: enumerating the missing objects can be slow.
     to.flush()?;

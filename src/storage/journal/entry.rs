@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::id::LeaseId;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::model::record::change::RecordChange;
@@ -20,6 +21,10 @@ pub enum JournalEntry {
     Admitted(#[serde(with = "oid_bytes")] Oid),
     /// A pack stream of objects not yet in a pack file.
     Objects(#[serde(with = "whole")] Vec<u8>),
+    /// A commit for ordered directories is durable. It counts once the voters have accepted it.
+    Proposed(ProposalRecord),
+    /// The proposed commits are set aside.
+    Withdrawn,
 }
 
 /// A change to a file, made through a mount.
@@ -89,6 +94,24 @@ pub enum JournalPatch {
         /// The overlay file.
         file: u64,
     },
+    /// Says that the other patches of the entry change an ordered directory.
+    Ordered {
+        /// The directory's lease.
+        lease: LeaseId,
+        /// The branch of the commit that is to hold the change.
+        branch: BranchId,
+    },
+}
+
+impl JournalEntry {
+    /// Returns the head record, which says which entries a commit has covered.
+    #[must_use]
+    pub fn head_record(&self) -> Option<&HeadRecord> {
+        match self {
+            Self::Committed(head) | Self::Proposed(ProposalRecord { head, .. }) => Some(head),
+            _ => None,
+        }
+    }
 }
 
 impl JournalPatch {
@@ -102,7 +125,7 @@ impl JournalPatch {
             | Self::Size { id, .. }
             | Self::Overlay { id, .. }
             | Self::Bind { id, .. } => Some(*id),
-            Self::Unbind { .. } => None,
+            Self::Unbind { .. } | Self::Ordered { .. } => None,
         }
     }
 }
@@ -122,6 +145,26 @@ pub struct HeadRecord {
     pub upto: u64,
     /// Files held back because a write was still in progress.
     pub held: Vec<FileId>,
+}
+
+/// The head record of a commit that waits for the voters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProposalRecord {
+    /// The commit.
+    pub head: HeadRecord,
+    /// How the commit is to be proposed.
+    pub terms: ProposalTerms,
+}
+
+/// What holds for a proposed commit together with its unaccepted ancestors.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProposalTerms {
+    /// The leases of the changed directories.
+    pub leases: Vec<LeaseId>,
+    /// The commit may change other paths too, so no folder shows it before it is accepted.
+    pub is_hidden: bool,
+    /// The commit may hold requests with ids, and must be accepted together with their answers.
+    pub needs_answers: bool,
 }
 
 /// Serializes a byte vector in bulk instead of byte by byte. The encoding is the same.

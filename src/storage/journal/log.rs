@@ -208,7 +208,7 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
         }
         let mut number = first.max(r.next);
         for (n, e) in s.entries.into_iter().chain(after_damage).enumerate() {
-            if let JournalEntry::Committed(c) = &e {
+            if let Some(c) = e.head_record() {
                 upto = upto.max(c.upto);
             }
             match (&e, &mut r.found.damage) {

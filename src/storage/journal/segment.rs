@@ -16,7 +16,7 @@ pub(super) const FRAME_BYTES_MAX: u32 = 64 << 20;
 const SOUGHT_BYTES_MAX: u32 = 256 << 10;
 const SEARCH_BYTES_MAX: u64 = 1 << 30;
 /// Number of entry variants. An entry's first byte is the variant index.
-const KINDS: u8 = 5;
+const KINDS: u8 = 7;
 
 /// The parsed contents of a segment file.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::sample::Index;
 use testkit::noise;
 
-use super::{HeadRecord, Journal, JournalEntry, JournalPatch};
+use super::{HeadRecord, Journal, JournalEntry, JournalPatch, ProposalRecord, ProposalTerms};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Hlc, Stamp};
 use crate::model::record::change::{MetadataUpdate, RecordChange};
@@ -30,6 +30,14 @@ fn entry(n: u64) -> JournalEntry {
     };
     let size = usize::try_from(n).unwrap();
     let patch = match n % 10 {
+        1 if n % 20 == 11 => {
+            let (head, terms) = (
+                entry(1).head_record().unwrap().clone(),
+                ProposalTerms::default(),
+            );
+            return JournalEntry::Proposed(ProposalRecord { head, terms });
+        }
+        2 if n % 20 == 12 => return JournalEntry::Withdrawn,
         0 => return JournalEntry::Started(BranchId(n)),
         1 => {
             return JournalEntry::Committed(HeadRecord {
@@ -228,6 +236,14 @@ proptest! {
         assert!(again.damage.is_none());
         assert_eq!(again.entries, vec![(n - 1, opening), (n, entry(6))]);
     }
+}
+
+#[test]
+fn every_kind_of_entry_is_read_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = Journal::open(dir.path()).unwrap();
+    let written = Vec::from_iter((1..=20).map(|n| (journal.append(&entry(n)).unwrap(), entry(n))));
+    assert_eq!(Journal::read(dir.path()).unwrap().entries, written);
 }
 
 #[test]

@@ -9,16 +9,37 @@ use std::time::Instant;
 use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::base::clock;
 use crate::base::id::FileId;
+use crate::base::id::LeaseId;
 use crate::base::stamp::Dot;
 use crate::model::merge::intent::{self, IntentContext};
 use crate::model::merge::visible::{self, EntryRole};
 use crate::model::record::change::RecordChange;
 use crate::volume::Volume;
+use crate::volume::databases::DatabasePlan;
 use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{InodeTable, PendingChange};
 
+/// The changes that a batch takes. The others are held back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::volume) enum CommitBranch {
+    /// Those outside ordered directories.
+    Ordinary,
+    /// Those in ordered directories.
+    Ordered,
+}
+
+impl CommitBranch {
+    fn takes(self, lease: Option<LeaseId>) -> bool {
+        lease.is_some() == (self == Self::Ordered)
+    }
+}
+
 /// Returns the dirty inodes that can be committed now.
-fn ready_inodes(volume: &Volume, table: &InodeTable, what: CommitScope) -> BTreeSet<InodeNumber> {
+fn ready_inodes(
+    volume: &Volume,
+    table: &InodeTable,
+    (what, branch): (CommitScope, CommitBranch),
+) -> BTreeSet<InodeNumber> {
     let (all, len_max) = (what == CommitScope::All, volume.file_bytes_max());
     let (now, instant) = (clock::now_ms(), Instant::now());
     let mut ids = HashSet::new();
@@ -26,7 +47,7 @@ fn ready_inodes(volume: &Volume, table: &InodeTable, what: CommitScope) -> BTree
         if table.waiting.holds(*ino, instant) {
             return None;
         }
-        let i = table.inodes.get(ino)?;
+        let i = table.inodes.get(ino).filter(|it| branch.takes(it.lease))?;
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
         let next = i.is_write_passthrough() && table.rewritten.contains(&i.id());
@@ -104,14 +125,28 @@ fn links_of(table: &InodeTable, file: FileId) -> Vec<FileId> {
 pub(in crate::volume) fn take_batch(
     volume: &Volume,
     table: &mut InodeTable,
-    what: CommitScope,
+    (what, branch): (CommitScope, CommitBranch),
 ) -> CommitBatch {
     let dirty = &table.dirty;
     (table.waiting).expire(Instant::now(), |ino| dirty.contains(ino));
-    let ready = ready_inodes(volume, table, what);
+    let mut ready = ready_inodes(volume, table, (what, branch));
+    let (databases, stamp) = match branch {
+        CommitBranch::Ordinary => (
+            table.plan_databases(&mut ready, what),
+            table.counters.peek_stamp(clock::now_ms()),
+        ),
+        CommitBranch::Ordered => (
+            DatabasePlan::default(),
+            table.counters.peek_ordered_stamp(clock::now_ms()),
+        ),
+    };
     let mut held = files_held_back(table, &ready);
+    held.extend(&databases.held);
+    let others = table.pending.iter().filter(|it| !branch.takes(it.lease));
+    held.extend(others.filter_map(|it| it.change.id()));
+    let mut leases = table.uncommitted_leases();
+    leases.retain(|it| branch.takes(Some(*it)));
     let (changes, held_entries) = split_pending(table, &mut held);
-    let stamp = table.counters.peek_stamp(clock::now_ms());
     table.last_taken_entry = volume.journal().last();
     let mut batch = CommitBatch {
         stamp,
@@ -122,6 +157,7 @@ pub(in crate::volume) fn take_batch(
         changes,
         written: Vec::new(),
         detached: false,
+        leases,
     };
     let view = table.view.clone();
     let sight = IntentContext {
@@ -129,14 +165,22 @@ pub(in crate::volume) fn take_batch(
         state: &view.state,
     };
     for ino in ready {
+        let what = if databases.taken.contains(&ino) {
+            CommitScope::All
+        } else {
+            what
+        };
         take_content(volume, table, sight, ino, what, &mut batch);
+    }
+    for ino in databases.repeated {
+        repeat_version(table, ino, &mut batch);
     }
     table.finished.retain_dirty(&table.dirty);
     if !batch.is_empty() {
         table.has_batch_in_flight = true;
         batch.births = table.counters.births;
         table.counters.consume_stamp(stamp);
-        take_touched_inodes(table, &batch);
+        take_touched_inodes(table, &batch, branch);
     }
     batch
 }
@@ -229,6 +273,31 @@ fn take_content(
     }
 }
 
+/// Gives an unchanged file a new version with the same content.
+fn repeat_version(table: &mut InodeTable, ino: InodeNumber, batch: &mut CommitBatch) {
+    let has_other_writer = table.other_writer(ino).is_some();
+    let Some(inode) = table.inodes.get_mut(&ino) else {
+        return;
+    };
+    let (id, content) = (inode.id(), inode.shown.content());
+    let is_written = |it: &RecordChange| it.id() == Some(id) && it.blob().is_some();
+    let is_busy =
+        has_other_writer || batch.held.contains(&id) || batch.changes.iter().any(is_written);
+    if is_busy
+        || inode.is_new
+        || inode.removed
+        || content.1.is_null()
+        || !intent::is_plain_file(&inode.shown)
+    {
+        return;
+    }
+    batch
+        .changes
+        .push(intent::write_versions(id, &inode.shown.versions, content));
+    show_new_version(inode, batch.stamp.dot(), false, None);
+    table.committing.insert(ino);
+}
+
 /// Makes an inode show the version that the commit `dot` writes. An edited conflict copy takes its
 /// name for good if `keeps_name`, and may become the file `new_id`.
 fn show_new_version(inode: &mut VolumeInode, dot: Dot, keeps_name: bool, new_id: Option<FileId>) {
@@ -251,13 +320,13 @@ fn show_new_version(inode: &mut VolumeInode, dot: Dot, keeps_name: bool, new_id:
 }
 
 /// Marks the inodes whose names or attributes are in the batch as being committed.
-fn take_touched_inodes(table: &mut InodeTable, batch: &CommitBatch) {
+fn take_touched_inodes(table: &mut InodeTable, batch: &CommitBatch, branch: CommitBranch) {
     // Held files keep placeholder dots until a later commit.
     let is_held = |ino: &InodeNumber| {
         table
             .inodes
             .get(ino)
-            .is_some_and(|i| batch.held.contains(&i.id()))
+            .is_some_and(|i| batch.held.contains(&i.id()) || !branch.takes(i.lease))
     };
     let (stay, go): (HashSet<_>, HashSet<_>) = table.touched.iter().copied().partition(is_held);
     table.committing.extend(&go);

@@ -107,7 +107,7 @@ pub(in crate::volume) fn check_gitignore(bytes: &[u8]) -> Option<String> {
 pub(in crate::volume) fn check_cellfsignore(bytes: &[u8]) -> Option<String> {
     const REFUSED: &str = "nothing can be created in or below its directory";
     let large_len = parse_pointer(bytes).map(|(_, len)| len);
-    if large_len.unwrap_or(bytes.len() as u64) > FILE_BYTES_MAX.into() {
+    if large_len.unwrap_or(bytes.len() as u64) > u64::from(FILE_BYTES_MAX) {
         return Some(format!(
             "{REFUSED}, because the file is larger than 1 MiB; shorten it"
         ));

@@ -75,8 +75,10 @@ fn entries_about(
             let wanted = patches.iter().filter(is_wanted).cloned();
             Some((*number, JournalEntry::Op(wanted.collect())))
         }
-        JournalEntry::Started(_) | JournalEntry::Committed(_) => Some((*number, entry.clone())),
-        JournalEntry::Admitted(_) | JournalEntry::Objects(_) => None,
+        JournalEntry::Started(_) | JournalEntry::Committed(_) | JournalEntry::Proposed(_) => {
+            Some((*number, entry.clone()))
+        }
+        JournalEntry::Admitted(_) | JournalEntry::Objects(_) | JournalEntry::Withdrawn => None,
     };
     entries.iter().filter_map(select).collect()
 }
@@ -127,7 +129,7 @@ pub(in crate::volume) fn keep_temporary_files_local(
         entries: &entries,
         ..previous_run.replay_input()
     };
-    let tail = JournalTail::read(&**volume.repo(), &input, previous_run.now_ns)?;
+    let tail = JournalTail::read(&**volume.repo(), &input, previous_run.now_ns, &[])?;
     let mut kept = Vec::new();
     for (id, name) in names {
         let is_uncommitted = |file: &&RecoveredFile| matches!(file.base, WriteBase::Nothing);

@@ -16,6 +16,7 @@ use super::local_history::LocalHistoryPlan;
 use super::{HistoryRemover, PRUNED_FILE, write_ids};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
+use crate::model::record::commit;
 use crate::model::record::local_history::LocalHistory;
 use crate::model::record::model::FileKind;
 use crate::model::record::removal::HistoryRemovals;
@@ -228,6 +229,19 @@ impl RunningPrune {
             live.add(&*remover.repo, tips.first().copied(), PurgedBlobs::Keep)?;
         }
         Ok(tips)
+    }
+
+    /// Marks commits that wait for the voters, and that no head reaches yet.
+    pub(in crate::volume) fn mark_proposals(&mut self, heads: &[Oid]) -> VolumeResult<()> {
+        let repo = &*self.remover.repo;
+        for id in heads {
+            if let Ok(head) = commit::decode(repo, id) {
+                let values = head.state.ref_values(self.remover.store.source_of(repo))?;
+                self.live
+                    .add(repo, values.into_iter().chain([*id]), PurgedBlobs::Skip)?;
+            }
+        }
+        Ok(())
     }
 
     /// Packs what [`Self::mark_rest`] has marked.

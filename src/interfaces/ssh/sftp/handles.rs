@@ -135,7 +135,7 @@ impl HandleTable {
             let may_append =
                 has(open_flag::APPEND) && !has(open_flag::TRUNCATE | open_flag::EXCLUSIVE);
             let is_full = |_| SftpFailure::failed("the node has too many open files");
-            let file = OpenSftpFile {
+            let mut file = OpenSftpFile {
                 path: Some(path.clone()),
                 opened_at: path,
                 base: DraftBase::new(tag, content.size(), may_append),
@@ -163,6 +163,10 @@ impl HandleTable {
             if file.is_shared {
                 // A client that may not write learns that before it sends anything.
                 tree.check_draft(&file.opened_at)?;
+            }
+            if has(open_flag::EXCLUSIVE) && found.is_none() && tree.is_ordered(&file.opened_at) {
+                // The name is a lock there, so the open itself must decide who gets it.
+                file.save(tree, true).await?;
             }
             self.files.insert(key, file);
         } else if let Some(file) = self

@@ -253,6 +253,11 @@ impl<'a> SftpTree<'a> {
         Ok(self.files.check_draft(&call, &path)?)
     }
 
+    pub(super) fn is_ordered(&self, path: &SftpPath) -> bool {
+        self.begin_call(path)
+            .is_ok_and(|(call, path)| self.files.is_ordered(&call, &path))
+    }
+
     pub(super) async fn create_spool(
         &self,
         path: &SftpPath,

@@ -1,6 +1,6 @@
 //! The members of the cell, inviting a machine, and admitting one by its pairing code.
 
-use maud::html;
+use maud::{Markup, html};
 
 use super::frame;
 use crate::base::duration;
@@ -10,15 +10,18 @@ use crate::interfaces::web::error::PageResult;
 use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::interfaces::web::request::PageRequest;
 use crate::interfaces::web::widgets::{badge, copyable, name, names, time};
+use crate::services::health::commands::StatusCommand;
 use crate::services::members::commands::{
     AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
 };
+use crate::services::ordering::reports::OrderingStatus;
 
 const DAY_S: u64 = 86_400;
 
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let mut members = request.run(MembersCommand).await?;
     members.sort_by_key(|it| (it.state != "pending", it.state != "member", it.name.clone()));
+    let ordering = request.run(StatusCommand).await?.ordering;
     let content = html! {
         div.columns {
             form.card.stacked method="post" action="invite" {
@@ -59,9 +62,27 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
             }
             p.muted { "To remove a machine that is gone for good, run " code { "cellfs node forget NAME" } "." }
         }
+        @if let Some(ordering) = &ordering { (describe_ordering(ordering)) }
     };
     // A machine that asks to join causes no event.
     Ok(frame("cell", &content).polled_every(3))
+}
+
+fn describe_ordering(ordering: &OrderingStatus) -> Markup {
+    html! {
+        section #ordering.card data-live {
+            h2 { "Ordered directories" }
+            table.records {
+                thead { tr { th { "Directory" } th { "Volume" } th { "Holder" } } }
+                tbody { @for directory in &ordering.directories { tr {
+                    th scope="row" { (name(format!("/{}", directory.path))) }
+                    td data-label="Volume" { (name(&directory.volume)) }
+                    td data-label="Holder" { @if let Some(holder) = &directory.holder { (name(holder)) } }
+                } } }
+            }
+            p { "Voters: " (name(ordering.describe_voters())) " " @if !ordering.has_majority { (badge("red", "No majority")) } }
+        }
+    }
 }
 
 pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {

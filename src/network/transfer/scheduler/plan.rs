@@ -238,7 +238,7 @@ impl ChunkScheduler {
     /// worsen general congestion.
     fn hedge_request(&mut self, late: ChunkTask, now: u64, out: &mut Vec<SchedulerOutput>) {
         let ChunkTask { peer, file, chunk } = late;
-        let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk)).into();
+        let len: u64 = self.files.get(&file).map_or(0, |f| f.len_of(chunk)).into();
         if self.hedge_budget >= len
             && let Some(other) =
                 self.fastest_peer(file, chunk, RequestClass::Urgent, Some(peer), now)

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::format;
+use crate::base::path::VolumePath;
 use crate::base::state_file::StateFormat;
 use crate::services::copies::rules::claims::KeepStance;
 use crate::volume::VolumeResult;
@@ -49,6 +50,8 @@ impl KeepBasis {
 pub(crate) struct PinRules {
     path: PathBuf,
     by_path: BTreeMap<Vec<u8>, bool>,
+    /// The ordered directories for which this node votes. They outrank all rules, and are not stored.
+    pub(super) voted: Vec<VolumePath>,
 }
 
 /// Why a file is or is not retained locally.
@@ -73,7 +76,7 @@ impl PinRules {
     /// Returns whether a release that knows format `version` can read the file at `path`.
     pub(crate) fn is_readable_by(version: u64, path: &Path) -> bool {
         let bytes = std::fs::read(path).unwrap_or_default();
-        version >= format::PINS.into() || bytes.first() != Some(&format::PINS)
+        version >= u64::from(format::PINS) || bytes.first() != Some(&format::PINS)
     }
 
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
@@ -89,6 +92,7 @@ impl PinRules {
         Ok(Self {
             by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
             path: path.to_owned(),
+            voted: Vec::new(),
         })
     }
 
@@ -135,6 +139,9 @@ impl PinRules {
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
     ) -> VolumeResult<(bool, KeepRuleReason)> {
+        if let Some(above) = self.voted.iter().find(|it| is_below(path, it.as_bytes())) {
+            return Ok((true, KeepRuleReason::Rule(above.as_bytes().to_vec())));
+        }
         if keep != KeepPolicy::None
             && let Some((above, kept)) = self.longest_match(path)
         {

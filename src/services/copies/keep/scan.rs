@@ -89,7 +89,12 @@ impl KeepService {
 
     fn update_keep_basis(&self, v: &Volume, needs_items: bool) -> VolumeResult<bool> {
         let (state, basis) = (self.keep_state(v)?, self.keep_basis(v.name()));
-        Ok(lock(&state).adopt_basis(basis, needs_items))
+        let voted = if basis.is_draining {
+            Vec::new()
+        } else {
+            v.ordered().voted_paths()
+        };
+        Ok(lock(&state).adopt_basis((basis, voted), needs_items))
     }
 
     /// Scans a volume immediately. Blocking.

@@ -16,6 +16,7 @@ use super::rules::{KeepBasis, KeepRuleReason, PinRules};
 use crate::base::config::KeepPolicy;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
 use crate::services::copies::rules::claims::KeepStance;
 use crate::services::copies::rules::slot_of;
 use crate::services::roles::tags;
@@ -190,9 +191,15 @@ impl KeepState {
 
     /// Adopts the current settings. Returns whether the scan must visit every file, because files
     /// were not tracked before. `needs_items` starts the tracking without a number for the cell.
-    pub(super) fn adopt_basis(&mut self, basis: KeepBasis, needs_items: bool) -> bool {
+    pub(super) fn adopt_basis(
+        &mut self,
+        (basis, voted): (KeepBasis, Vec<VolumePath>),
+        needs_items: bool,
+    ) -> bool {
         let is_placed = self.is_placed || needs_items || basis.number != CopyNumber::All;
-        let is_changed = (self.basis, self.is_placed) != (basis, is_placed);
+        let is_changed =
+            (self.basis, self.is_placed, &self.rules.voted) != (basis, is_placed, &voted);
+        self.rules.voted = voted;
         (self.basis, self.is_placed) = (basis, is_placed);
         self.is_stale |= is_changed;
         is_changed && !self.is_tracking()

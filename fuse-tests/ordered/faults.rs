@@ -1,0 +1,295 @@
+//! Real nodes in network namespaces run five workloads at once, while one fault follows another.
+//!
+//! Every kind of fault happens at least once. `CELLFS_TEST_ORDERED_S` makes the test longer.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use testkit::SeededRng;
+
+use super::clients::{StopFile, WorkloadClient};
+use super::history::find_violation;
+use super::sqlite;
+use crate::harness::net::{self, TestNetwork, sh};
+use crate::harness::{
+    RunningNode, SOON, TestCluster, faketime, git, rounds, run, wait_converged, wait_until,
+};
+
+const WORKLOADS: [&str; 5] = ["registers", "counter", "journal", "wal", "git"];
+const BANK: &str = "create table accounts(id integer primary key, balance); create table transfers(id primary key, note);
+    insert into accounts select value, 100 from generate_series(0, 9)";
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Partition,
+    OneWayCut,
+    Kill,
+    Pause,
+    WrongClock,
+    FullDisk,
+    NewVoters,
+    Restart,
+}
+
+const FAULTS: [Fault; 8] = [
+    Fault::Partition,
+    Fault::OneWayCut,
+    Fault::Kill,
+    Fault::Pause,
+    Fault::WrongClock,
+    Fault::FullDisk,
+    Fault::NewVoters,
+    Fault::Restart,
+];
+
+struct FaultyCell {
+    nodes: Vec<RunningNode>,
+    rng: SeededRng,
+    lab: TestCluster,
+    net: TestNetwork,
+}
+
+impl FaultyCell {
+    /// Starts three nodes, each with a disk of its own, and prepares a directory for each workload.
+    fn start(seed: u64, duration: Duration) -> Self {
+        let (lab, net) = (
+            TestCluster::with_timeout(duration + 10 * SOON),
+            TestNetwork::bridge(3),
+        );
+        for number in 1..=3 {
+            let disk = lab.mount_point(&format!("n{number}.state"));
+            run(Command::new("mount")
+                .args(["-t", "tmpfs", "-o", "size=4g,mode=700", "none"])
+                .arg(disk));
+        }
+        let nodes = net::cell_with(&net, &lab, &["--plain-http"]);
+        let first = &nodes[0];
+        for workload in WORKLOADS {
+            std::fs::create_dir(first.at(workload)).expect("made");
+        }
+        first.write("counter/counter", format!("{:020}", 0));
+        sqlite(&first.at("journal/bank.db"), BANK);
+        sqlite(
+            &first.at("wal/bank.db"),
+            &format!("pragma journal_mode=wal; {BANK}"),
+        );
+        let tree = git::init(first.at("git"));
+        for setting in [
+            ["user.name", "Test"],
+            ["user.email", "test@example.invalid"],
+            ["gc.auto", "0"],
+        ] {
+            git::git(&tree, &["config", setting[0], setting[1]]);
+        }
+        super::wait_connected(&nodes);
+        for workload in WORKLOADS {
+            super::order(first, workload, &[]);
+        }
+        Self {
+            nodes,
+            rng: SeededRng::new(seed),
+            lab,
+            net,
+        }
+    }
+
+    fn restart_after(&mut self, index: usize, pause: Duration, clock: Option<&str>) {
+        let setup = self.nodes.remove(index).kill();
+        std::thread::sleep(pause);
+        let mut wrapper = Vec::from(self.net.nsenter_prefix(index + 1));
+        if let Some(offset) = clock {
+            wrapper.extend(
+                ["env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"].map(Into::into),
+            );
+            wrapper.extend(faketime(offset).map(Into::into));
+        }
+        self.nodes.insert(index, setup.under(wrapper).start());
+    }
+
+    /// Causes a fault, and ends it. Half of the faults outlast a lease.
+    fn suffer(&mut self, fault: Fault) {
+        let index = self.rng.below(3_usize);
+        let time = Duration::from_millis(self.rng.one_of(&[500, 3000, 12_000, 14_000]));
+        let (victim, other) = (index + 1, (index + 1 + self.rng.below(2_usize)) % 3 + 1);
+        eprintln!("{fault:?} on n{victim} for {time:?}");
+        let (node, wait) = (&self.nodes[index], || std::thread::sleep(time));
+        match fault {
+            Fault::Partition | Fault::OneWayCut => {
+                let is_alone = self.rng.one_in(2);
+                self.net.allow_only(|me, sender| match fault {
+                    Fault::Partition => me != victim && sender != victim,
+                    _ => me != victim || !is_alone && sender != other,
+                });
+                wait();
+                self.net.heal();
+            }
+            Fault::Kill => self.restart_after(index, time, None),
+            Fault::WrongClock => {
+                let offset = self.rng.one_of(&["+1h", "-1h", "+400d", "-400d"]);
+                self.restart_after(index, Duration::ZERO, Some(offset));
+            }
+            Fault::Pause => {
+                node.signal(Signal::STOP);
+                wait();
+                node.signal(Signal::CONT);
+            }
+            Fault::FullDisk => {
+                let disk = node.state().display();
+                sh(&format!(
+                    "mount -o remount,size=$(( $(df -k --output=used {disk} | tail -1) + 50000 ))k {disk}
+                     cat /dev/zero > {disk}/ballast || true"
+                ));
+                wait();
+                sh(&format!(
+                    "mount -o remount,size=4g {disk}; rm {disk}/ballast"
+                ));
+            }
+            Fault::NewVoters => {
+                let voters = self.rng.one_of(&["n1", "n2,n3", "n3", "n1,n2"]);
+                for voters in [voters, "n1,n2,n3"] {
+                    // The command may refuse while a node recovers from the previous fault.
+                    let change = || node.try_cli(&["order", "--voters", voters]);
+                    wait_until(
+                        SOON,
+                        || change().status.success(),
+                        || format!("{:?}", change()),
+                    );
+                    std::thread::sleep(Duration::from_secs(1));
+                }
+            }
+            Fault::Restart => drop(node.cli(&["node", "restart"])),
+        }
+    }
+
+    fn check(&self, workload: &str, clients: &[WorkloadClient]) {
+        let clients = || clients.iter().filter(|it| it.workload == workload);
+        let acknowledged = Vec::from_iter(clients().flat_map(WorkloadClient::acknowledged));
+        eprintln!("{workload}: {} acknowledged changes", acknowledged.len());
+        let distinct = BTreeSet::from_iter(acknowledged.iter().map(String::as_str));
+        assert_eq!(
+            distinct.len(),
+            acknowledged.len(),
+            "{workload}: a value was acknowledged twice"
+        );
+        if workload == "registers" {
+            let violation = find_violation(&Vec::from_iter(
+                clients().flat_map(WorkloadClient::requests),
+            ));
+            return assert!(violation.is_none(), "not linearizable: {violation:#?}");
+        }
+        for node in &self.nodes {
+            let directory = node.at(workload);
+            let stored = match workload {
+                "counter" => {
+                    let count: u64 = node.read("counter/counter").parse().expect("a number");
+                    (1..=count).map(|it| format!("{it}\n")).collect()
+                }
+                "git" => {
+                    git::git(&directory, &["fsck", "--no-dangling"]);
+                    git::git(&directory, &["log", "--format=%s"])
+                }
+                _ => {
+                    let bank = directory.join("bank.db");
+                    assert_eq!(
+                        sqlite(
+                            &bank,
+                            "pragma integrity_check; select sum(balance) from accounts"
+                        ),
+                        "ok\n1000"
+                    );
+                    sqlite(&bank, "select id from transfers")
+                }
+            };
+            let stored = BTreeSet::from_iter(stored.lines());
+            let lost = Vec::from_iter(distinct.difference(&stored));
+            assert!(
+                lost.is_empty(),
+                "{workload} on {} has lost {lost:?}",
+                node.name()
+            );
+        }
+    }
+}
+
+/// Waits until every client has had a further change acknowledged.
+fn wait_for_progress(clients: &[WorkloadClient]) {
+    let counts = Vec::from_iter(clients.iter().map(|it| it.acknowledged().len()));
+    for (client, count) in clients.iter().zip(counts) {
+        wait_until(
+            2 * SOON,
+            || client.acknowledged().len() > count,
+            || client.describe(),
+        );
+    }
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn workloads_lose_nothing_under_faults() {
+    let duration = Duration::from_secs(rounds("CELLFS_TEST_ORDERED_S", 60) as u64);
+    let mut cell = FaultyCell::start(testkit::read_seed("CELLFS_TEST_ORDERED_SEED"), duration);
+    let stop = StopFile(cell.lab.path("stop"));
+    let start = |node| {
+        WORKLOADS.map(|it| WorkloadClient::start((&cell.lab, &cell.net), node, it, "registers"))
+    };
+    let mut clients = Vec::from_iter(cell.nodes.iter().flat_map(start));
+    wait_for_progress(&clients);
+    let began = Instant::now();
+    while began.elapsed() < duration {
+        let mut faults = FAULTS.to_vec();
+        while !faults.is_empty() {
+            let fault = faults.swap_remove(cell.rng.below(faults.len()));
+            cell.suffer(fault);
+            std::thread::sleep(Duration::from_millis(cell.rng.between(500, 4000)));
+        }
+        wait_for_progress(&clients);
+    }
+    drop(stop);
+    clients.iter_mut().for_each(|it| it.process.wait_for_exit());
+    wait_converged(&Vec::from_iter(&cell.nodes), "cell", 2 * SOON);
+    for workload in WORKLOADS {
+        cell.check(workload, &clients);
+    }
+    for node in &cell.nodes {
+        super::assert_no_conflicts(node);
+        let log = node.log();
+        let is_alarming = |it: &&str| it.contains("panicked") || it.contains("damaged");
+        assert_eq!(log.lines().find(is_alarming), None);
+    }
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn the_checker_rejects_the_level_leader_during_a_partition() {
+    let (lab, net) = (TestCluster::new(), TestNetwork::bridge(2));
+    let nodes = net::cell_with(&net, &lab, &["--plain-http"]);
+    super::wait_connected(&nodes);
+    net.allow_only(|_, _| false);
+    let _stop = StopFile(lab.path("stop"));
+    let start = |node| {
+        WorkloadClient::start(
+            (&lab, &net),
+            node,
+            "registers",
+            "plain?consistency=leader&timeout=1s",
+        )
+    };
+    let clients = Vec::from_iter(nodes.iter().map(start));
+    let history = || Vec::from_iter(clients.iter().flat_map(WorkloadClient::requests));
+    // A request that is not in its log yet must not be the reason, so the newest registers are left out.
+    let is_rejected = || {
+        let latest = clients
+            .iter()
+            .map(|it| it.requests().last().map_or(0, |it| it.key))
+            .min();
+        find_violation(&Vec::from_iter(
+            history().into_iter().filter(|it| Some(it.key) < latest),
+        ))
+        .is_some()
+    };
+    wait_until(SOON, is_rejected, || format!("{:?}", history().last()));
+}

@@ -1,0 +1,114 @@
+//! Locks and databases outside ordered directories.
+
+use rustix::io::Errno;
+
+use super::{SqliteSession, lock, open, sqlite, try_lock};
+use crate::harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+
+#[needs::fuse]
+#[test]
+fn a_lock_holds_when_another_node_changes_the_file_and_across_a_restart() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    nodes[0].write("file", "one");
+    nodes[1].wait_for("file", "one");
+    let held = lock(&nodes[0].at("file"));
+    nodes[1].write("file", "two");
+    nodes[0].wait_for("file", "two");
+    let second = open(&nodes[0].at("file"));
+    assert_eq!(try_lock(&second), Err(Errno::WOULDBLOCK));
+    nodes[0].cli(&["node", "restart"]);
+    assert_eq!(try_lock(&second), Err(Errno::WOULDBLOCK));
+    assert_eq!(try_lock(&open(&nodes[1].at("file"))), Ok(()));
+    drop(held);
+    second.lock().expect("locked");
+}
+
+/// Returns the rows of the table in each version of the database, after checking it.
+fn read_versions(node: &RunningNode) -> Vec<String> {
+    let names = std::fs::read_dir(node.dir())
+        .expect("read")
+        .map(|it| it.expect("read").file_name());
+    let mut names = Vec::from_iter(names.map(|it| it.into_string().expect("text")));
+    names.retain(|it| it.ends_with(".db"));
+    let scratch = tempfile::tempdir().expect("a directory");
+    // Opening a database in the folder would recover it, and so change what the next node shows.
+    crate::harness::net::sh(&format!(
+        "cp {}/app* {}",
+        node.dir().display(),
+        scratch.path().display()
+    ));
+    let read = |name| {
+        let path = scratch.path().join(name);
+        assert_eq!(
+            sqlite(&path, "pragma integrity_check"),
+            "ok",
+            "{}",
+            path.display()
+        );
+        sqlite(&path, "select group_concat(distinct who) from t")
+    };
+    let mut versions = Vec::from_iter(names.iter().map(read));
+    versions.sort();
+    versions
+}
+
+/// One node's program dies with a journal on disk, while the other node commits.
+fn check_merge_after_crash(mode: &str, last_statements: &str, expected: &str) {
+    let lab = TestCluster::new();
+    let mut nodes = lab.cell(2);
+    let create = "create table t(who, data); create index i on t(data);
+        insert into t select 'first', randomblob(500) from generate_series(1, 300)";
+    sqlite(
+        &nodes[0].at("app.db"),
+        &format!("pragma journal_mode={mode}; {create}"),
+    );
+    nodes[0].wait_committed();
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    let second = nodes.remove(1).stop();
+    let mut session = SqliteSession::open(&nodes[0].at("app.db"));
+    assert_eq!(
+        session.ask(&format!("pragma cache_size=5; {last_statements}; select 1")),
+        "1"
+    );
+    drop(session);
+    nodes[0].wait_committed();
+    let (first, second) = (nodes.remove(0).stop(), second.start());
+    sqlite(
+        &second.at("app.db"),
+        "delete from t; insert into t values('other', 1); vacuum",
+    );
+    let first = first.start();
+    wait_converged(&[&first, &second], "cell", SOON);
+    for node in [&first, &second] {
+        assert_eq!(read_versions(node), [expected, "other"]);
+    }
+    let warning = || {
+        format!(
+            "{:?}{:?}",
+            first.try_cli(&["status"]),
+            second.try_cli(&["status"])
+        )
+    };
+    wait_until(SOON, || warning().contains("cellfs order "), warning);
+}
+
+#[needs::fuse]
+#[test]
+fn a_stale_journal_follows_its_database() {
+    check_merge_after_crash(
+        "delete",
+        "begin; update t set who='lost', data=randomblob(600)",
+        "first",
+    );
+}
+
+#[needs::fuse]
+#[test]
+fn a_write_ahead_log_follows_its_database() {
+    check_merge_after_crash(
+        "wal",
+        "update t set who='kept', data=randomblob(600)",
+        "kept",
+    );
+}

@@ -1,0 +1,62 @@
+//! The handles of open regular files: a kind, flags, and a number that tells two opens apart.
+//!
+//! Locks end with the handle through which they were taken. Handles of earlier releases are a kind alone.
+
+use std::sync::atomic::Ordering;
+
+use fuser::{FileHandle, FopenFlags};
+
+use super::FuseAdapter;
+
+const NUMBERED: u64 = 1 << 62;
+const KIND_MASK: u64 = 0xff;
+/// The handle may write.
+const WRITER: u64 = 1 << 8;
+const NUMBER_SHIFT: u32 = 9;
+
+/// Returns the constant that says how a file was opened.
+pub(super) fn kind_of(handle: u64) -> u64 {
+    match handle & NUMBERED {
+        0 => handle,
+        _ => handle & KIND_MASK,
+    }
+}
+
+pub(super) fn is_writer(handle: u64) -> bool {
+    handle & (NUMBERED | WRITER) == NUMBERED | WRITER
+}
+
+/// The reply to one open, except for the way of its I/O.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewHandle {
+    bits: u64,
+    flags: FopenFlags,
+}
+
+impl NewHandle {
+    pub(super) fn with(self, kind: u64, flags: FopenFlags) -> (FileHandle, FopenFlags) {
+        (FileHandle(self.bits | kind), self.flags | flags)
+    }
+}
+
+impl FuseAdapter {
+    /// Numbers a handle that is opened with `open_flags`.
+    ///
+    /// Only `flush` tells that a process has closed a descriptor, which ends its `fcntl` locks. That request
+    /// would slow every program down, so handles that are rarely locked do without. Their locks end with
+    /// the last descriptor.
+    pub(super) fn new_handle(&self, ino: u64, open_flags: i32) -> NewHandle {
+        let access = open_flags & libc::O_ACCMODE;
+        let number = self.shared.handles.fetch_add(1, Ordering::Relaxed);
+        let writer = if access == libc::O_RDONLY { 0 } else { WRITER };
+        let flushes = access == libc::O_RDWR || self.fs.is_ordered(ino) || self.fs.is_locked(ino);
+        NewHandle {
+            bits: NUMBERED | ((number << NUMBER_SHIFT) % NUMBERED) | writer,
+            flags: if flushes {
+                FopenFlags::empty()
+            } else {
+                FopenFlags::FOPEN_NOFLUSH
+            },
+        }
+    }
+}

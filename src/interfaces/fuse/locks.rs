@@ -1,0 +1,288 @@
+//! Serves `flock` and `fcntl` locks, and keeps the requests that wait.
+//!
+//! A waiting request is only a list entry, so any number can wait, and a restart does not wait for them:
+//! the kernel sends them to the next process again. Threads: the adapter's, and one while requests wait.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fuser::{Errno, ReplyEmpty, ReplyLock, Request};
+
+use super::FuseAdapter;
+use super::requester::RequestingThread;
+use crate::base::sync::lock;
+use crate::base::sys;
+use crate::fs::{FsResult, LockAttempt, LockProgress, errno};
+use crate::model::lease::LeaseRefusal;
+use crate::volume::error::VolumeError;
+use crate::volume::locks::{FileLock, LockFamily};
+
+/// How often the waiting programs are checked for signals, and what each of them adds to that.
+const SIGNAL_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(40), Duration::from_micros(500));
+/// The longest wait for a `release` that may end a lock in the way.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The reply to a request for a lock.
+#[derive(Debug)]
+pub(super) enum LockReply {
+    /// `F_GETLK`.
+    Query(ReplyLock),
+    /// The program does not wait for other programs.
+    Try(ReplyEmpty),
+    /// The program waits.
+    Wait(ReplyEmpty),
+}
+
+impl LockReply {
+    fn fail(self, errno: i32) {
+        match self {
+            Self::Query(reply) => reply.error(Errno::from_i32(errno)),
+            Self::Try(reply) | Self::Wait(reply) => reply.error(Errno::from_i32(errno)),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct WaitingLock {
+    attempt: LockAttempt,
+    thread: u32,
+    reply: LockReply,
+    /// The owners of the locks in the way.
+    blockers: Vec<u64>,
+    /// The last check found a signal that any thread of the program could take.
+    has_shared_signal: bool,
+}
+
+#[derive(Debug, Default)]
+struct WaitList {
+    requests: Vec<WaitingLock>,
+    has_thread: bool,
+}
+
+impl WaitList {
+    /// Returns whether the owners in the way of a request wait for its own owner.
+    fn would_deadlock(&self, request: &WaitingLock) -> bool {
+        let (mut stack, mut seen) = (request.blockers.clone(), HashSet::new());
+        while let Some(owner) = stack.pop() {
+            if owner == request.attempt.lock.owner {
+                return request.attempt.lock.family == LockFamily::Range;
+            }
+            if seen.insert(owner) {
+                let waits = |it: &&WaitingLock| {
+                    it.attempt.lock.owner == owner && it.attempt.lock.family == LockFamily::Range
+                };
+                stack.extend(
+                    self.requests
+                        .iter()
+                        .filter(waits)
+                        .flat_map(|it| &it.blockers),
+                );
+            }
+        }
+        false
+    }
+}
+
+/// The lock requests of a mount that wait.
+#[derive(Debug, Default)]
+pub(super) struct LockWaiters {
+    list: Mutex<WaitList>,
+    has_ended: AtomicBool,
+}
+
+/// The fields of a lock request, as fuser passes them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KernelLock {
+    pub(super) ino: u64,
+    pub(super) handle: u64,
+    pub(super) owner: u64,
+    pub(super) range: (u64, u64),
+    pub(super) kind: i32,
+    pub(super) pid: u32,
+}
+
+fn lock_errno(error: &VolumeError) -> i32 {
+    tracing::warn!(%error, "cannot lock a file");
+    match error {
+        VolumeError::Lease(LeaseRefusal::Unavailable(_)) => libc::ENOLCK,
+        other => errno(other),
+    }
+}
+
+impl super::SharedMountState {
+    pub(super) fn sees_locks(&self) -> bool {
+        !self.hides_locks.load(Ordering::Relaxed)
+    }
+}
+
+impl FuseAdapter {
+    pub(super) fn serve_lock(&self, req: &Request, request: KernelLock, reply: LockReply) {
+        let KernelLock {
+            ino,
+            handle,
+            owner,
+            range: (start, end),
+            kind,
+            pid,
+        } = request;
+        let family = match sys::is_flock_request(req, handle, owner) {
+            true => LockFamily::Flock,
+            false => LockFamily::Range,
+        };
+        let (is_exclusive, handle) = (kind == libc::F_WRLCK, self.fs.lock_handle(handle));
+        let file_lock = FileLock {
+            family,
+            owner,
+            start,
+            end,
+            is_exclusive,
+            pid,
+            handle,
+        };
+        let reply = match reply {
+            LockReply::Try(reply) | LockReply::Wait(reply) if kind == libc::F_UNLCK => {
+                let withdrawals = self.fs.withdrawal_count();
+                let release = self.fs.unlock(ino, &file_lock);
+                return self.finish_unlock((req.pid(), ino), (release, withdrawals), reply);
+            }
+            other => other,
+        };
+        let mut attempt = LockAttempt::new(ino, file_lock, matches!(reply, LockReply::Query(_)));
+        let mut progress = self.fs.try_lock(&mut attempt);
+        if matches!(progress, Ok(LockProgress::Excluded(_))) && !matches!(reply, LockReply::Wait(_))
+        {
+            // `close` returns before the node hears of it, so another worker may be ending the lock.
+            let _judged_as_it_is = self
+                .shared
+                .activity
+                .await_workers(Instant::now() + RELEASE_TIMEOUT);
+            progress = self.fs.try_lock(&mut attempt);
+        }
+        let request = WaitingLock {
+            attempt,
+            thread: req.pid(),
+            reply,
+            blockers: Vec::new(),
+            has_shared_signal: false,
+        };
+        if let Some(request) = self.answer_lock(request, progress) {
+            self.enqueue_lock(request);
+        }
+    }
+
+    /// Answers a request, or returns it if it has to wait.
+    fn answer_lock(
+        &self,
+        mut request: WaitingLock,
+        progress: FsResult<LockProgress>,
+    ) -> Option<WaitingLock> {
+        let (ino, thread) = (request.attempt.ino, request.thread);
+        match (progress, request.reply) {
+            (Err(error), reply) => reply.fail(lock_errno(&error)),
+            (Ok(LockProgress::Granted(_)), LockReply::Query(reply)) => {
+                reply.locked(0, 0, libc::F_UNLCK, 0);
+            }
+            (
+                Ok(LockProgress::Granted(release)),
+                LockReply::Try(reply) | LockReply::Wait(reply),
+            ) => match release.has_released && self.fs.is_ordered(ino) {
+                true => {
+                    self.finish_unlock((thread, ino), (release, self.fs.withdrawal_count()), reply);
+                }
+                false => reply.ok(),
+            },
+            (Ok(LockProgress::Excluded(locks)), LockReply::Query(reply)) => match locks.first() {
+                Some(it) if it.is_exclusive => {
+                    reply.locked(it.start, it.end, libc::F_WRLCK, it.pid);
+                }
+                Some(it) => reply.locked(it.start, it.end, libc::F_RDLCK, it.pid),
+                None => reply.locked(0, 0, libc::F_UNLCK, 0),
+            },
+            (Ok(LockProgress::Excluded(_)), LockReply::Try(reply)) => {
+                reply.error(Errno::from_i32(libc::EAGAIN));
+            }
+            (Ok(progress), reply) => {
+                request.reply = reply;
+                request.blockers.clear();
+                if let LockProgress::Excluded(locks) = progress {
+                    request.blockers.extend(locks.iter().map(|it| it.owner));
+                }
+                return Some(request);
+            }
+        }
+        None
+    }
+
+    fn enqueue_lock(&self, request: WaitingLock) {
+        let mut list = lock(&self.shared.lock_waiters.list);
+        if list.would_deadlock(&request) {
+            return request.reply.fail(libc::EDEADLK);
+        }
+        if !list.has_thread {
+            let (this, thread) = (
+                self.clone(),
+                std::thread::Builder::new().name("fuse-locks".to_owned()),
+            );
+            if let Err(error) = thread.spawn(move || this.serve_waiting_locks()) {
+                tracing::warn!(%error, "cannot start the thread for waiting locks");
+                return request.reply.fail(libc::ENOLCK);
+            }
+            list.has_thread = true;
+        }
+        list.requests.push(request);
+        drop(list);
+        // The lock in the way may have ended since the attempt.
+        self.fs.volume().ordered().board().wake_locks();
+    }
+
+    fn serve_waiting_locks(&self) {
+        let (board, waiters) = (
+            self.fs.volume().ordered().board(),
+            &self.shared.lock_waiters,
+        );
+        let mut checks_at = Instant::now() + SIGNAL_INTERVAL.0;
+        loop {
+            let seen = board.change_count();
+            let inside = self.shared.gate.enter();
+            let mut list = lock(&waiters.list);
+            let checks_signals = Instant::now() >= checks_at;
+            for mut request in std::mem::take(&mut list.requests) {
+                let thread = RequestingThread::killable(request.thread);
+                if waiters.has_ended.load(Ordering::SeqCst) {
+                    request.reply.fail(libc::ENOTCONN);
+                } else if checks_signals && thread.has_any_signal(&mut request.has_shared_signal) {
+                    // The kernel repeats the call after the handler, if the program has asked for that.
+                    request.reply.fail(libc::EINTR);
+                } else {
+                    let progress = self.fs.try_lock(&mut request.attempt);
+                    list.requests.extend(self.answer_lock(request, progress));
+                }
+            }
+            let count = u32::try_from(list.requests.len()).unwrap_or(u32::MAX);
+            if count == 0 {
+                list.has_thread = false;
+                return;
+            }
+            drop((list, inside));
+            if checks_signals {
+                checks_at = Instant::now() + SIGNAL_INTERVAL.0 + SIGNAL_INTERVAL.1 * count;
+            }
+            board.await_change(seen, checks_at.saturating_duration_since(Instant::now()));
+        }
+    }
+
+    /// Ends the locks of a mount whose connection has ended.
+    pub(super) fn end_locks(&self) {
+        self.shared
+            .lock_waiters
+            .has_ended
+            .store(true, Ordering::SeqCst);
+        let _no_grant_is_running = lock(&self.shared.lock_waiters.list);
+        for (ino, held) in self.fs.list_locks() {
+            self.fs.unlock_handle(ino, held.handle.1);
+        }
+    }
+}

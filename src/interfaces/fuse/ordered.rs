@@ -1,0 +1,241 @@
+//! Runs the requests in ordered directories under the lease, and answers once the voters have accepted.
+//!
+//! Invariant: a request takes effect and is answered within one pass of the gate, so a restart never
+//! makes the kernel repeat it. Threads: the adapter's, and two pools. The requests that wait for a lease
+//! have their own pool, so that they cannot hold up the release of a lock.
+
+use fuser::{FopenFlags, INodeNo, ReplyEmpty, ReplyEntry, Request};
+
+use super::reply::{reply_empty, reply_entry};
+use super::requester::RequestingThread;
+use super::{FuseAdapter, handle};
+use crate::fs::{FsResult, InodeStat, VolumeFs};
+use crate::model::lease::LeaseRefusal;
+use crate::volume::locks::LockRelease;
+
+/// The result of a change of names.
+pub(super) trait NameOutcome: Send + 'static {
+    /// The inode whose name was created.
+    fn created(&self) -> Option<u64>;
+}
+
+impl NameOutcome for () {
+    fn created(&self) -> Option<u64> {
+        None
+    }
+}
+
+impl NameOutcome for InodeStat {
+    fn created(&self) -> Option<u64> {
+        Some(self.ino)
+    }
+}
+
+/// What a change of names has to wait for in an ordered directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NameWait {
+    /// The voters.
+    Voters,
+    /// The voters. The change opens a file.
+    VotersWithHandle,
+    /// Only the lease, because the `close` of the new file waits for the voters.
+    Lease,
+}
+
+impl FuseAdapter {
+    /// Runs `answer` under the lease of `ino`. A request that may wait for the content of `fetched`, or for
+    /// the lease, runs on another thread.
+    pub(super) fn run_change(
+        &self,
+        thread: RequestingThread,
+        (ino, fetched): (u64, Option<u64>),
+        answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
+    ) {
+        let may_fetch = fetched.is_some_and(|it| self.fs.may_need_fetch(it));
+        match self.fs.lease_of(ino) {
+            Err(error) => answer(self, Err(error)),
+            Ok(None) if may_fetch => self.defer(&self.shared.waiters, thread, answer),
+            Ok(None) => answer(self, Ok(())),
+            Ok(Some(lease)) => match self.fs.try_use_lease(lease).filter(|_| !may_fetch) {
+                Some(_guard) => answer(self, self.fs.check_current(ino)),
+                None => self.defer(&self.shared.lease_waiters, thread, move |this, admitted| {
+                    match admitted.and_then(|()| this.fs.use_lease(ino)) {
+                        Ok(_guard) => answer(this, this.fs.check_current(ino)),
+                        Err(error) => answer(this, Err(error)),
+                    }
+                }),
+            },
+        }
+    }
+
+    /// Serves a request that creates an entry in `dir`.
+    pub(super) fn add_entry(
+        &self,
+        (operation, req, dir): (&'static str, &Request, INodeNo),
+        reply: ReplyEntry,
+        add: impl FnOnce(&VolumeFs) -> FsResult<InodeStat> + Send + 'static,
+    ) {
+        self.change_names(
+            (req.pid(), dir.0, NameWait::Voters),
+            None,
+            move |this| this.dir_sync(&[dir], add(&this.fs)),
+            move |_, done| reply_entry(operation, dir.0, done, reply),
+        );
+    }
+
+    /// Serves a request that removes an entry, or moves one from the first directory to the second.
+    pub(super) fn alter_entries(
+        &self,
+        (operation, req, dirs): (&'static str, &Request, [INodeNo; 2]),
+        reply: ReplyEmpty,
+        alter: impl FnOnce(&VolumeFs) -> FsResult<()> + Send + 'static,
+    ) {
+        let count = if dirs[0] == dirs[1] { 1 } else { 2 };
+        self.change_names(
+            (req.pid(), dirs[0].0, NameWait::Voters),
+            None,
+            move |this| {
+                this.fs.check_current(dirs[1].0)?;
+                this.dir_sync(&dirs[..count], alter(&this.fs))
+            },
+            move |_, done| reply_empty(operation, dirs[0].0, done, reply),
+        );
+    }
+
+    /// Changes names in `dir`. In an ordered directory, other nodes may rely on the answer.
+    pub(super) fn change_names<T: NameOutcome>(
+        &self,
+        (thread, dir, wait): (u32, u64, NameWait),
+        new_name: Option<Vec<u8>>,
+        change: impl FnOnce(&Self) -> FsResult<T> + Send + 'static,
+        answer: impl FnOnce(&Self, FsResult<T>) + Send + 'static,
+    ) {
+        let Ok(Some(lease)) = self.fs.lease_of(dir) else {
+            return answer(self, change(self));
+        };
+        let guard = self.fs.try_use_lease(lease);
+        let pool = match guard {
+            Some(_) => &self.shared.syncers,
+            None => &self.shared.lease_waiters,
+        };
+        self.defer(
+            pool,
+            RequestingThread::killable(thread),
+            move |this, admitted| {
+                let done = admitted.and_then(|()| {
+                    let guard = guard.map_or_else(
+                        || this.fs.use_lease_to_create(dir, new_name.as_deref()),
+                        |it| Ok(Some(it)),
+                    )?;
+                    let withdrawals = this.fs.withdrawal_count();
+                    this.fs.check_current(dir)?;
+                    let outcome = change(this)?;
+                    drop(guard);
+                    if wait != NameWait::Lease {
+                        let accepted = this.fs.await_voters(
+                            outcome.created().unwrap_or(dir),
+                            withdrawals,
+                            false,
+                        );
+                        accepted.inspect_err(|_| undo_reply(&this.fs, outcome.created(), wait))?;
+                    }
+                    Ok(outcome)
+                });
+                answer(this, done);
+            },
+        );
+    }
+
+    /// Returns how the kernel is to treat a file of an ordered directory. Any node can change the file
+    /// between two locks, so the page cache stays out.
+    pub(super) fn ordered_open_flags(&self, ino: u64) -> FsResult<FopenFlags> {
+        if !self.shared.sees_locks() {
+            let why = "an older release has mounted this folder, so the node does not see its locks; mount it again";
+            tracing::warn!("cannot open a file in an ordered directory: {why}");
+            return Err(crate::volume::error::VolumeError::TooManyLocks);
+        }
+        Ok(match self.fs.is_shared_memory(ino) {
+            true => FopenFlags::empty(),
+            false => FopenFlags::FOPEN_DIRECT_IO,
+        })
+    }
+
+    /// Answers the end of a lock. In an ordered directory, the voters must first have what was written under it.
+    pub(super) fn finish_unlock(
+        &self,
+        (thread, ino): (u32, u64),
+        (release, withdrawals): (LockRelease, u64),
+        reply: ReplyEmpty,
+    ) {
+        if release.was_lost {
+            return reply_empty("unlock", ino, Err(LeaseRefusal::LockLost.into()), reply);
+        }
+        if !release.has_released {
+            return reply.ok();
+        }
+        self.answer_when_accepted((thread, ino), (withdrawals, true), reply);
+    }
+
+    fn answer_when_accepted(
+        &self,
+        (thread, ino): (u32, u64),
+        (withdrawals, wants_all): (u64, bool),
+        reply: ReplyEmpty,
+    ) {
+        if !self.fs.has_unaccepted_changes(ino) {
+            let is_lost = self
+                .fs
+                .lease_of(ino)
+                .map(|it| it.is_some() && self.fs.withdrawal_count() != withdrawals);
+            let done = is_lost.and_then(|is_lost| match is_lost {
+                true => Err(LeaseRefusal::SetAside.into()),
+                false => Ok(()),
+            });
+            return reply_empty("flush", ino, done, reply);
+        }
+        self.defer(
+            &self.shared.syncers,
+            RequestingThread::killable(thread),
+            move |this, admitted| {
+                let done =
+                    admitted.and_then(|()| this.fs.await_voters(ino, withdrawals, wants_all));
+                reply_empty("flush", ino, done, reply);
+            },
+        );
+    }
+
+    /// Serves the `close` of a descriptor.
+    pub(super) fn serve_flush(
+        &self,
+        thread: u32,
+        (ino, handle, owner): (u64, u64, u64),
+        reply: ReplyEmpty,
+    ) {
+        let withdrawals = self.fs.withdrawal_count();
+        let mut release = self.fs.unlock_owner(ino, owner);
+        if !self.fs.is_ordered(ino) {
+            return reply.ok();
+        }
+        // A `flock` ends with the last descriptor, and the kernel waits for no answer to that.
+        if self.fs.reads_under_lock(ino, handle, None) {
+            release.has_released = true;
+            release.was_lost |= self.fs.volume().lock().locks.are_lost(ino);
+        }
+        match handle::is_writer(handle) && !self.fs.is_only_truncated(ino) {
+            true if !release.has_released => {
+                self.answer_when_accepted((thread, ino), (withdrawals, false), reply);
+            }
+            _ => self.finish_unlock((thread, ino), (release, withdrawals), reply),
+        }
+    }
+}
+
+/// Takes back what a reply would have handed to the kernel.
+fn undo_reply(fs: &VolumeFs, created: Option<u64>, wait: NameWait) {
+    if let Some(ino) = created {
+        if wait == NameWait::VotersWithHandle {
+            fs.release_handle(ino, 0, true);
+        }
+        fs.forget(ino, 1);
+    }
+}

@@ -1,0 +1,255 @@
+//! Keeps each SQLite database together with its own journal or write-ahead log after a merge.
+//!
+//! The join decides for every file by itself, so it can put one node's journal beside another node's
+//! database, which SQLite would then destroy. This module plans the ordinary changes that move such a
+//! journal beside the conflict copy of its own database. The join itself stays as it is.
+//!
+//! Invariant: two nodes that commit the same plan produce equal content at equal names. Pure except for
+//! reading objects. Threads: any.
+
+use super::intent::{self, EntryTarget, IntentContext};
+use super::separate::SeparationContext;
+use super::visible::{self, EntryRole, VisibleEntry};
+use crate::base::id::FileId;
+use crate::base::name::EntryName;
+use crate::base::stamp::Dot;
+use crate::model::record::change::RecordChange;
+use crate::model::record::model::FileKind;
+use crate::model::record::{RecordResult, conflict};
+use crate::storage::git::objects::ObjectKind;
+
+/// The suffix of the index of a write-ahead log. SQLite rebuilds that file, so it holds no data.
+pub const SHARED_MEMORY: &[u8] = b"-shm";
+const SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", SHARED_MEMORY];
+
+/// Returns the names of the files that SQLite keeps beside a database.
+pub fn sidecar_names(database: &EntryName) -> impl Iterator<Item = EntryName> {
+    let name = |suffix: &[u8]| EntryName::new([database.as_bytes(), suffix].concat()).ok();
+    SUFFIXES.into_iter().filter_map(name)
+}
+
+/// Returns the name of the database to which a journal or log with this name would belong.
+#[must_use]
+pub fn database_name(sidecar: &EntryName) -> Option<EntryName> {
+    let stem = SUFFIXES
+        .iter()
+        .find_map(|it| sidecar.as_bytes().strip_suffix(*it))?;
+    EntryName::new(stem).ok()
+}
+
+/// Returns the names of the database and the sidecars to which a name may belong.
+#[must_use]
+pub fn related_names(name: &EntryName) -> Vec<EntryName> {
+    let database = database_name(name).unwrap_or_else(|| name.clone());
+    sidecar_names(&database).chain([database.clone()]).collect()
+}
+
+/// Collects the changes for the databases of one state.
+#[derive(Debug)]
+pub struct PairingPlan<'a, C> {
+    at: IntentContext<'a>,
+    context: C,
+    changes: Vec<RecordChange>,
+}
+
+fn dots_of(entry: &VisibleEntry) -> impl Iterator<Item = Dot> {
+    entry.versions.iter().map(|it| it.content)
+}
+
+impl<'a, C: SeparationContext> PairingPlan<'a, C> {
+    /// Starts an empty plan on a state.
+    pub fn new(at: IntentContext<'a>, context: C) -> Self {
+        Self {
+            at,
+            context,
+            changes: Vec::new(),
+        }
+    }
+
+    /// Returns the planned changes.
+    pub fn into_changes(self) -> Vec<RecordChange> {
+        self.changes
+    }
+
+    fn entries(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Vec<VisibleEntry>> {
+        let mut all = visible::entries_for_name(self.at.src, self.at.state, dirs, name)?;
+        all.retain(|it| it.kind.posix_kind() == FileKind::File && !it.has_other_names());
+        Ok(all)
+    }
+
+    /// Notes that only have such names are text. Every file of SQLite has zeros, even an encrypted one.
+    fn is_binary(&self, entry: &VisibleEntry) -> RecordResult<bool> {
+        Ok(entry.kind == FileKind::Large
+            || self
+                .at
+                .src
+                .objs
+                .get(&entry.blob, ObjectKind::Blob)?
+                .contains(&0))
+    }
+
+    /// Examines the database `name` in the unified directory `dirs`.
+    ///
+    /// # Errors
+    /// If a state cannot be read.
+    pub fn add(&mut self, dirs: &[FileId], name: &EntryName) -> RecordResult<()> {
+        let (mut databases, count) = (self.entries(dirs, name)?, self.changes.len());
+        if databases
+            .first()
+            .is_none_or(|it| it.role != EntryRole::Main)
+        {
+            return Ok(());
+        }
+        let mut moved = Vec::new();
+        for sidecar_name in sidecar_names(name) {
+            let suffix = &sidecar_name.as_bytes()[name.as_bytes().len()..];
+            for sidecar in self.entries(dirs, &sidecar_name)? {
+                let Some(owner) = self.find_owner(&mut databases, &sidecar, suffix)? else {
+                    continue;
+                };
+                self.remove(&sidecar)?;
+                // Without room for the suffix, the journal remains only in the history.
+                let to = EntryName::new([owner.as_bytes(), suffix].concat());
+                if let Some(to) = to
+                    .ok()
+                    .filter(|it| suffix != SHARED_MEMORY && !moved.contains(it))
+                {
+                    self.place(dirs, &to, &sidecar)?;
+                    moved.push(to);
+                }
+            }
+        }
+        if self.changes.len() > count {
+            self.remove_orphans(dirs, name, &databases)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the database version that a sidecar belongs to, unless that is the first one.
+    fn find_owner(
+        &mut self,
+        databases: &mut Vec<VisibleEntry>,
+        sidecar: &VisibleEntry,
+        suffix: &[u8],
+    ) -> RecordResult<Option<EntryName>> {
+        let own = Vec::from_iter(dots_of(sidecar));
+        let versions = self
+            .at
+            .record(sidecar.id())?
+            .map(|it| it.content)
+            .unwrap_or_default();
+        let Some(version) = versions
+            .into_iter()
+            .find(|it| own.contains(&it.stamp.dot()))
+        else {
+            return Ok(None);
+        };
+        // A node commits the files of a database together, so they share a dot.
+        let sharing = |dots: &[Dot]| {
+            databases
+                .iter()
+                .position(|it| dots_of(it).any(|it| dots.contains(&it)))
+        };
+        let found = sharing(&own).or_else(|| sharing(&version.replaces));
+        if found == Some(0)
+            || !self.is_binary(sidecar)?
+                && (suffix == SHARED_MEMORY || !self.is_binary(&databases[0])?)
+        {
+            return Ok(None);
+        }
+        if let Some(at) = found {
+            return Ok(Some(databases[at].name.clone()));
+        }
+        // Older releases, uploads and recoveries commit a sidecar alone. Its commit then shows its database.
+        let Some(commit) = self.context.find_commit(version.stamp.dot())? else {
+            return Ok(None);
+        };
+        let main = &databases[0];
+        for dot in dots_of(main) {
+            let is_known = commit.head.has_seen(dot)
+                || (self.context.find_commit(dot)?)
+                    .is_none_or(|it| it.head.has_seen(version.stamp.dot()));
+            if is_known {
+                return Ok(None);
+            }
+        }
+        let then = visible::lookup(self.at.src, &commit.state, &main.parents, &main.name)?;
+        let Some(mut then) = then.filter(|it| it.kind.posix_kind() == FileKind::File) else {
+            return Ok(None);
+        };
+        if let Some(at) = databases.iter().position(|it| it.blob == then.blob) {
+            return Ok((at > 0).then(|| databases[at].name.clone()));
+        }
+        then.name = conflict::name(&main.name, &then.blob.to_string()[..conflict::HEX_DIGITS]);
+        if self.at.src.objs.has(&then.blob)? {
+            self.place(&main.parents.clone(), &then.name, &then)?;
+        }
+        databases.push(then.clone());
+        Ok(Some(then.name))
+    }
+
+    /// Removes the versions of an entry. Unlike a deletion, this lets another version take the name.
+    fn remove(&mut self, entry: &VisibleEntry) -> RecordResult<()> {
+        for id in intent::files_of(&entry.versions) {
+            let dots = Vec::from_iter(
+                entry
+                    .versions
+                    .iter()
+                    .filter(|it| it.id == id)
+                    .map(|it| it.content),
+            );
+            if let Some(record) = self.at.record(id)? {
+                let dropped = self.changes.iter().filter_map(|it| match it {
+                    RecordChange::Drop {
+                        id: other, content, ..
+                    } if *other == id => Some(content.len()),
+                    _ => None,
+                });
+                let is_last =
+                    dropped.sum::<usize>() + dots.len() >= record.visible_versions().len();
+                self.changes.push(match is_last {
+                    true => RecordChange::drop_all(&record),
+                    false => RecordChange::drop_versions(id, dots),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn place(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        entry: &VisibleEntry,
+    ) -> RecordResult<()> {
+        let id = self.context.mint_id();
+        self.changes.extend(
+            match visible::lookup(self.at.src, self.at.state, dirs, name)? {
+                Some(there) if there.kind == FileKind::Dir => Vec::new(),
+                Some(there) => intent::write(self.at, &there, entry.content(), id)?,
+                None => intent::create_from(EntryTarget { dirs, name }, id, entry),
+            },
+        );
+        Ok(())
+    }
+
+    /// Removes the sidecars of conflict copies that their writer has replaced since.
+    fn remove_orphans(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        current: &[VisibleEntry],
+    ) -> RecordResult<()> {
+        let entries = self.at.list(dirs)?;
+        for entry in entries.iter().filter(|it| it.role == EntryRole::Main) {
+            if let Some(copy) = database_name(&entry.name)
+                && conflict::parse(&copy).is_some_and(|it| it.0 == name.as_bytes())
+                && entries.iter().chain(current).all(|it| it.name != copy)
+                && intent::is_plain_file(entry)
+            {
+                self.remove(entry)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Writes in ordered directories: under the lease, accepted by the voters, and at most once for an id.
+//!
+//! Invariant: no answer, not even a refusal, rests on a state that the voters have not confirmed during
+//! the request. Threads: any that may block.
+
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use super::error::{FilesError, FilesResult};
+use super::operation::WriteReceipt;
+use super::store::{FilesStore, LocalWrite};
+use super::upload::ReceivedBody;
+use crate::base::access::AccessGrant;
+use crate::base::consistency::ConsistencyDemand;
+use crate::base::id::{LeaseId, VolumeName};
+use crate::base::sync::read_lock;
+use crate::fs::by_path::PathChange;
+use crate::model::lease::registers::StoredAnswer;
+use crate::volume::Volume;
+use crate::volume::ordered::CommitMode;
+
+/// A dead holder's lease ends after this long, whatever timeout the client gives.
+const PATIENCE_MIN: Duration = Duration::from_secs(20);
+
+/// The changes of one request, with their content.
+pub(super) type PathChangeBatch = Vec<(PathChange, ReceivedBody)>;
+
+fn short_hash(hasher: &blake3::Hasher) -> [u8; 16] {
+    let mut hash = [0; 16];
+    hasher.finalize_xof().fill(&mut hash);
+    hash
+}
+
+/// Returns an answer without its text. Ids of different tokens never collide.
+fn identify(
+    lease: LeaseId,
+    (client, id): (&str, &str),
+    batch: &PathChangeBatch,
+) -> FilesResult<StoredAnswer> {
+    let key = short_hash(
+        blake3::Hasher::new()
+            .update(client.as_bytes())
+            .update(&[0])
+            .update(id.as_bytes()),
+    );
+    let mut request = blake3::Hasher::new();
+    for (change, body) in batch {
+        request.update(&serde_json::to_vec(&(change, body.size())).map_err(FilesError::failed)?);
+        match body {
+            ReceivedBody::Buffered(bytes) => request.update(bytes),
+            ReceivedBody::Spooled(path, _) | ReceivedBody::Chunked(path, _) => {
+                request.update_reader(std::fs::File::open(path)?)?
+            }
+        };
+    }
+    Ok(StoredAnswer {
+        lease,
+        key,
+        fingerprint: short_hash(&request),
+        text: String::new(),
+    })
+}
+
+/// Returns the answer that a repetition gets, unless the request has failed without being judged.
+fn answer_of(done: &FilesResult<LocalWrite>) -> Option<Result<&WriteReceipt, &FilesError>> {
+    match done {
+        Ok(LocalWrite {
+            missing: Some(refusal),
+            ..
+        })
+        | Err(refusal @ FilesError::Path(_)) => Some(Err(refusal)),
+        Ok(done) => Some(Ok(&done.receipt)),
+        Err(_) => None,
+    }
+}
+
+impl FilesStore {
+    pub(super) fn commit_ordered(
+        &self,
+        (grant, name, demand): (&AccessGrant, &VolumeName, ConsistencyDemand),
+        (batch, request_id): (PathChangeBatch, Option<String>),
+        mode: CommitMode,
+    ) -> FilesResult<LocalWrite> {
+        let (volume, leases) = (self.volume(name)?, Vec::from_iter(mode.leases()));
+        let board = volume.ordered().board();
+        let identified = leases
+            .first()
+            .zip(request_id)
+            .map(|(lease, id)| identify(*lease, (&grant.name, &id), &batch));
+        let mut answer = identified.transpose()?;
+        let _claim = answer
+            .as_ref()
+            .map(|it| board.claim_request(it.key))
+            .transpose()?;
+        let access = volume
+            .ordered()
+            .enter(mode, demand.timeout.max(PATIENCE_MIN))?;
+        let withdrawals = access.withdrawals;
+        if let Some(request) = &answer
+            && let Some(first) = self.find_first_answer(&volume, request, withdrawals)?
+        {
+            return self.repeat_answer(&volume, request, &first);
+        }
+        let (done, has_answer) = {
+            let _together = read_lock(&board.answering);
+            let done = self.commit(grant, name, batch, (demand.level, access.mode.clone()));
+            let text = answer_of(&done).and_then(|it| serde_json::to_string(&it).ok());
+            let stored = answer
+                .take()
+                .zip(text)
+                .map(|(request, text)| StoredAnswer { text, ..request });
+            (done, stored.map(|it| board.add_answer(it)).is_some())
+        };
+        drop(access);
+        if answer_of(&done).is_some() {
+            board.await_voters(withdrawals)?;
+        }
+        // Without a commit or an answer, the voters have not yet said that this node is still the holder.
+        let has_committed = done.as_ref().is_ok_and(|it| it.has_committed);
+        if answer_of(&done).is_some() && !has_committed && !has_answer {
+            Handle::current().block_on(self.ordering.confirm_holding(leases))?;
+        }
+        done
+    }
+
+    fn find_first_answer(
+        &self,
+        volume: &Volume,
+        request: &StoredAnswer,
+        withdrawals: u64,
+    ) -> FilesResult<Option<StoredAnswer>> {
+        let board = volume.ordered().board();
+        if board.answers().iter().any(|it| it.key == request.key) {
+            board.await_voters(withdrawals)?;
+        }
+        Ok(Handle::current().block_on(self.ordering.find_answer(request.lease, request.key))?)
+    }
+
+    fn repeat_answer(
+        &self,
+        volume: &Volume,
+        request: &StoredAnswer,
+        first: &StoredAnswer,
+    ) -> FilesResult<LocalWrite> {
+        if first.fingerprint != request.fingerprint {
+            return Err(FilesError::ReusedRequestId);
+        }
+        let answer: FilesResult<WriteReceipt> =
+            serde_json::from_str(&first.text).map_err(FilesError::failed)?;
+        let claim = self.levels.claim_for((volume, &volume.view()), None)?;
+        Ok(LocalWrite {
+            receipt: answer?,
+            claim,
+            missing: None,
+            has_committed: false,
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! Moves the commits of ordered directories: to the voters before they accept, and to whoever needs an
+//! accepted one before ordinary replication has brought it.
+//!
+//! Invariant: a proposed commit is stored, but never admitted. Threads: the runtime, and blocking threads.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::sleep;
+
+use super::config::VoterSets;
+use super::group::{GroupResult, VoterGroup};
+use super::wire::StoreRequest;
+use crate::base::id::{NodeId, Oid};
+use crate::base::stamp::Dot;
+use crate::base::sync::lock;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::model::lease::OrderedHead;
+use crate::network::request::RequestTable;
+use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::services::replication::ReplicationService;
+use crate::services::volumes::VolumeService;
+use crate::storage::git::objects::ObjectStore;
+use crate::volume::Volume;
+
+/// How long an accepted commit may take by ordinary replication before a node fetches it itself.
+const ANNOUNCEMENT_PATIENCE: Duration = Duration::from_millis(200);
+/// How often a voter looks for accepted commits that their author has not announced.
+const ADMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// See the module documentation.
+pub(crate) struct CommitCourier {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) group: Arc<VoterGroup>,
+}
+
+fn dots_of(heads: &[OrderedHead]) -> Vec<Dot> {
+    heads.iter().map(|it| it.dot).collect()
+}
+
+impl CommitCourier {
+    pub(super) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(self, |this, peer, request: StoreRequest| async move {
+            match this.members.may_write(peer) {
+                true => Ok(this
+                    .store(peer, request)
+                    .await
+                    .map_err(|it| it.what.chars().take(500).collect())),
+                false => Err("the member may not ask this"),
+            }
+        });
+    }
+
+    /// Returns once a majority of `voters` has stored a commit, with the voters that have.
+    pub(super) async fn store_on(
+        &self,
+        voters: &VoterSets,
+        request: StoreRequest,
+    ) -> GroupResult<Vec<NodeId>> {
+        let (me, request) = (self.members.id(), &request);
+        let ask = |voter| async move { (voter, self.members.call(voter, request).await) };
+        let mut asked =
+            FuturesUnordered::from_iter(voters.all().into_iter().filter(|it| *it != me).map(ask));
+        let (mut stored, mut failures) = (vec![me], Vec::new());
+        while !voters.is_majority(&stored) {
+            match asked.next().await {
+                Some((voter, Ok(Ok(())))) => stored.push(voter),
+                Some((voter, Ok(Err(why)))) => {
+                    failures.push(format!("{}: {why}", self.members.name_of(voter)));
+                }
+                Some((voter, Err(why))) => {
+                    failures.push(format!("{}: {why}", self.members.name_of(voter)));
+                }
+                None => {
+                    return Err(format!(
+                        "no majority of the voters has stored the commit ({})",
+                        failures.join("; ")
+                    ));
+                }
+            }
+        }
+        Ok(stored)
+    }
+
+    async fn store(self: &Arc<Self>, from: NodeId, request: StoreRequest) -> CommandResult<()> {
+        let volume = self.volumes.require(Some(request.volume.clone()))?;
+        self.await_commits(&volume, &request.base, timeouts::INQUIRY)
+            .await?;
+        self.blocking_with(&volume, move |this, volume| {
+            let _no_prune = volume.repo().lease();
+            let packs = request
+                .packs
+                .into_iter()
+                .map(|(head, pack)| (head, pack.into()));
+            this.replication
+                .store_unannounced(volume, (from, &request.heads), packs.collect())?;
+            request
+                .heads
+                .iter()
+                .for_each(|it| volume.ordered().keep_proposal(from, it.id));
+            for manifest in &request.large {
+                // As a retained file outside the view, it would be dropped before its commit is admitted.
+                volume.mark_cached_unless_retained(&[Oid::from(*manifest)])?;
+                volume.fetch_all(&Oid::from(*manifest))?;
+            }
+            if !request.large.is_empty() {
+                volume.chunks()?.flush().map_err(CommandError::failed)?;
+            }
+            volume
+                .journal()
+                .sync(volume.journal().last())
+                .map_err(CommandError::failed)
+        })
+        .await
+    }
+
+    /// Waits for commits that replication brings. `patience` counts only while no fetch is running.
+    pub(super) async fn await_commits(
+        &self,
+        volume: &Volume,
+        dots: &[Dot],
+        patience: Duration,
+    ) -> CommandResult<()> {
+        let mut active_at = Instant::now();
+        let has_all = || async { volume.view().contains(dots).then_some(()) };
+        while self.volumes.check_or_wait(has_all()).await.is_none() {
+            if self.replication.fetches().contains_key(volume.name())
+                && self.members.has_connected_peers()
+            {
+                active_at = Instant::now();
+            }
+            if active_at.elapsed() > patience {
+                return Err(CommandError::failed("the latest commits have not arrived"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Admits those of some accepted commits that are stored here. Returns whether the view has them all.
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        heads: &[OrderedHead],
+    ) -> CommandResult<bool> {
+        let (view, mut missing) = (volume.view(), heads.to_vec());
+        missing.retain(|it| !view.contains(&[it.dot]));
+        if missing.is_empty() {
+            return Ok(true);
+        }
+        self.blocking_with(volume, move |this, volume| {
+            let _no_prune = volume.repo().lease();
+            let stored = missing
+                .iter()
+                .map(|it| it.id)
+                .filter(|id| volume.repo().has(id).unwrap_or(false));
+            let stored = Vec::from_iter(stored);
+            if !stored.is_empty() {
+                volume.admit(stored)?;
+                this.replication.scans.request(volume.name());
+                this.volumes.note_arrival();
+            }
+            Ok(volume.view().contains(&dots_of(&missing)))
+        })
+        .await
+    }
+
+    /// Makes the view contain accepted commits, from whichever node has them.
+    pub(super) async fn obtain(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        heads: &[OrderedHead],
+    ) -> CommandResult<()> {
+        let (dots, began) = (dots_of(heads), Instant::now());
+        while !self.admit(volume, heads).await? {
+            let Err(missing) = self
+                .await_commits(volume, &dots, ANNOUNCEMENT_PATIENCE)
+                .await
+            else {
+                break;
+            };
+            let (connected, voters) = (
+                self.members.connected(),
+                self.group.config().map(|it| it.voters),
+            );
+            // The author would have announced the commits, so the voters come first.
+            let sources = voters
+                .into_iter()
+                .flatten()
+                .chain(heads.iter().map(|it| it.node));
+            let mut sources = Vec::from_iter(sources.filter(|it| connected.contains(it)));
+            sources.sort_by_key(|source| heads.iter().any(|it| it.node == *source));
+            for source in sources {
+                let wanted = heads.to_vec();
+                let fetch = self.blocking_with(volume, move |this, volume| {
+                    this.replication
+                        .store_unannounced(volume, (source, &wanted), Vec::new())
+                });
+                if fetch.await.is_ok() && self.admit(volume, heads).await? {
+                    return Ok(());
+                }
+            }
+            if began.elapsed() > timeouts::INQUIRY {
+                return Err(missing);
+            }
+        }
+        Ok(())
+    }
+
+    /// On a voter, shows the accepted commits whose author went before it could announce them.
+    pub(super) async fn admit_accepted(self: &Arc<Self>) {
+        let mut settings = self.group.settings.watch();
+        loop {
+            settings.mark_unchanged();
+            let Some(config) = self.group.config() else {
+                let _the_sender_outlives_the_job = settings.changed().await;
+                continue;
+            };
+            let mut accepted = Vec::new();
+            if let Some(voter) = self.group.running_voter().await {
+                let applied = lock(&voter.registers.applied);
+                let find = |(volume, directory): &(_, crate::model::lease::OrderedDirectory)| {
+                    Some((
+                        self.volumes.get(volume)?,
+                        applied.registers.state(directory.lease)?.accepted.clone(),
+                    ))
+                };
+                accepted.extend(config.directories.iter().filter_map(find));
+            }
+            // Usually the announcement comes meanwhile, and brings the signature that other nodes need.
+            sleep(ADMIT_INTERVAL).await;
+            for (volume, heads) in accepted {
+                if let Err(error) = self.admit(&volume, &heads).await {
+                    tracing::debug!(%error, "cannot admit an accepted commit yet");
+                }
+            }
+        }
+    }
+}

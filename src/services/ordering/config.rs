@@ -1,0 +1,82 @@
+//! The setting that names the ordered directories and the voters.
+//!
+//! All of it is one value, so that of two concurrent changes only one can reach every member. A command
+//! succeeds only after every writing member has confirmed its result.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{LeaseId, NodeId, VolumeName};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::model::lease::OrderedDirectory;
+
+pub(super) const KEY: &str = "ordering";
+/// With long paths, the value of the setting is the tighter limit.
+pub(super) const DIRECTORIES_MAX: usize = 200;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OrderingConfig {
+    /// Tells the group from earlier ones. Messages of another group are refused.
+    pub(super) group: u64,
+    /// The first voters. Only they may start a log.
+    pub(super) founders: Vec<NodeId>,
+    /// Where to ask. The log decides who votes, so during a change this has the old and the new voters.
+    pub(super) voters: Vec<NodeId>,
+    pub(super) directories: Vec<(VolumeName, OrderedDirectory)>,
+}
+
+pub(super) fn random_number() -> CommandResult<u64> {
+    getrandom::u64().map_err(CommandError::bug)
+}
+
+pub(super) fn new_lease() -> CommandResult<LeaseId> {
+    Ok(LeaseId(std::num::NonZeroU64::MIN | random_number()?))
+}
+
+impl OrderingConfig {
+    pub(super) fn new(voters: Vec<NodeId>) -> CommandResult<Self> {
+        Ok(Self {
+            group: random_number()?,
+            founders: voters.clone(),
+            voters,
+            directories: Vec::new(),
+        })
+    }
+
+    pub(super) fn decode(value: Option<&[u8]>) -> Option<Self> {
+        serde_json::from_slice(value?).ok()
+    }
+
+    /// Returns the value of the setting. Without a directory there is none, and so no group.
+    pub(super) fn encode(&self) -> CommandResult<Option<Vec<u8>>> {
+        let value = serde_json::to_vec(self).map_err(CommandError::bug)?;
+        Ok((!self.directories.is_empty()).then_some(value))
+    }
+
+    pub(super) fn directories_of(&self, volume: &VolumeName) -> Vec<OrderedDirectory> {
+        let own = self.directories.iter().filter(|it| it.0 == *volume);
+        own.map(|it| it.1.clone()).collect()
+    }
+
+    pub(super) fn leases(&self) -> Vec<LeaseId> {
+        self.directories.iter().map(|it| it.1.lease).collect()
+    }
+}
+
+/// The voters by the log: one set, or two during a change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VoterSets(pub(super) Vec<Vec<NodeId>>);
+
+impl VoterSets {
+    /// Returns whether `nodes` has more than half of each set.
+    pub(super) fn is_majority(&self, nodes: &[NodeId]) -> bool {
+        let has_majority =
+            |set: &Vec<NodeId>| 2 * set.iter().filter(|it| nodes.contains(it)).count() > set.len();
+        !self.0.is_empty() && self.0.iter().all(has_majority)
+    }
+
+    pub(super) fn all(&self) -> Vec<NodeId> {
+        Vec::from_iter(std::collections::BTreeSet::from_iter(
+            self.0.iter().flatten().copied(),
+        ))
+    }
+}

@@ -1,0 +1,328 @@
+//! The group of voters as any member sees it: finds the leader, and runs this node's voter if it is one.
+//!
+//! Invariant: a call is repeated until it is answered, which the commands of the log allow.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use super::config::{self, OrderingConfig, VoterSets};
+use super::voter::LocalVoter;
+use super::wire::{GroupAnswer, GroupCall, GroupReply, GroupRequest, VoterRequest};
+use crate::base::config::NodeOptions;
+use crate::base::id::{LeaseId, NodeId};
+use crate::base::sync::lock;
+use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
+use crate::network::request::RequestTable;
+use crate::services::members::MemberService;
+use crate::services::settings::SettingsService;
+use crate::services::settings::map::CellSettings;
+
+const TICK: Duration = Duration::from_millis(200);
+/// Outlasts an election.
+const CALL_PATIENCE: Duration = Duration::from_secs(12);
+/// Calls fail at once when too few voters have been connected for this long. A voter restarts in less.
+const ABSENCE_PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The result of a call. The error says why there is no majority.
+pub(super) type GroupResult<T> = Result<T, String>;
+
+/// See the module documentation.
+pub(crate) struct VoterGroup {
+    pub(crate) options: Arc<NodeOptions>,
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) state: GroupState,
+}
+
+#[derive(Default)]
+pub(crate) struct GroupState {
+    /// Makes the network refuse releases that would write in an ordered directory without a lease.
+    pub(crate) refuses_old_releases: Arc<AtomicBool>,
+    decoded: Mutex<Option<(Arc<CellSettings>, Option<OrderingConfig>)>>,
+    voter: tokio::sync::Mutex<Option<Arc<LocalVoter>>>,
+    hints: Mutex<GroupHints>,
+}
+
+#[derive(Default)]
+struct GroupHints {
+    group: u64,
+    leader: Option<NodeId>,
+    /// The voters by the latest answer, and the voters of the setting at that time.
+    voters: Option<(VoterSets, Vec<NodeId>)>,
+    lacks_majority_since: Option<Instant>,
+    /// Why and when this node's voter has last failed.
+    failure: Option<(String, Instant)>,
+}
+
+impl VoterGroup {
+    pub(super) fn config(&self) -> Option<OrderingConfig> {
+        let (settings, mut decoded) = (self.settings.current(), lock(&self.state.decoded));
+        decoded.take_if(|it| !Arc::ptr_eq(&it.0, &settings));
+        let decode = || {
+            (
+                settings.clone(),
+                OrderingConfig::decode(settings.get(config::KEY)),
+            )
+        };
+        decoded.get_or_insert_with(decode).1.clone()
+    }
+
+    /// Tells the network whether the cell has ordered directories.
+    pub(crate) fn refuse_old_releases(&self) {
+        self.state
+            .refuses_old_releases
+            .store(self.config().is_some(), Ordering::Relaxed);
+    }
+
+    fn hints(&self, config: &OrderingConfig) -> std::sync::MutexGuard<'_, GroupHints> {
+        let mut hints = lock(&self.state.hints);
+        if hints.group != config.group {
+            *hints = GroupHints {
+                group: config.group,
+                ..GroupHints::default()
+            };
+        }
+        hints
+    }
+
+    /// Returns the voters as far as this node knows.
+    pub(super) fn voters(&self, config: &OrderingConfig) -> VoterSets {
+        let known = self
+            .hints(config)
+            .voters
+            .clone()
+            .filter(|it| it.1 == config.voters);
+        known.map_or_else(|| VoterSets(vec![config.voters.clone()]), |it| it.0)
+    }
+
+    /// Returns the connected members and this node.
+    pub(super) fn reachable(&self) -> Vec<NodeId> {
+        [self.members.connected(), vec![self.members.id()]].concat()
+    }
+
+    /// Names the missing voters, if the connected ones are no majority.
+    pub(super) fn describe_absence(&self, config: &OrderingConfig) -> Option<String> {
+        let (voters, reachable) = (self.voters(config), self.reachable());
+        if voters.is_majority(&reachable) {
+            return None;
+        }
+        let absent = voters
+            .all()
+            .into_iter()
+            .filter(|it| !reachable.contains(it));
+        let names = Vec::from_iter(absent.map(|it| self.members.name_of(it)));
+        Some(format!(
+            "no majority of the voters is connected; missing: {}",
+            names.join(", ")
+        ))
+    }
+
+    /// Returns why this node's voter does not run, if it has failed lately.
+    pub(super) fn voter_failure(&self, config: &OrderingConfig) -> Option<String> {
+        let failure = self.hints(config).failure.clone();
+        failure
+            .filter(|it| it.1.elapsed() < 5 * RESTART_PAUSE)
+            .map(|it| it.0)
+    }
+
+    /// Forgotten voters that return together are a majority of a group that may have been replaced.
+    fn require_membership(&self) -> GroupResult<()> {
+        match self
+            .members
+            .peers()
+            .is_some_and(|it| it.is_refused_as_forgotten())
+        {
+            true => Err("the cell has forgotten this node".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) async fn call(&self, call: GroupCall) -> GroupResult<GroupReply> {
+        let (began, mut turn) = (Instant::now(), 0);
+        loop {
+            self.require_membership()?;
+            let config = self.config().ok_or("the directory is no longer ordered")?;
+            let absent_for = self
+                .hints(&config)
+                .lacks_majority_since
+                .map(|it| it.elapsed());
+            if absent_for > Some(ABSENCE_PATIENCE)
+                && let Some(why) = self.describe_absence(&config)
+            {
+                return Err(why);
+            }
+            let leader = self.hints(&config).leader;
+            let target = leader.or_else(|| {
+                let reachable = self.reachable();
+                let candidates =
+                    Vec::from_iter(config.voters.iter().filter(|it| reachable.contains(it)));
+                turn += 1;
+                candidates
+                    .get(turn % candidates.len().max(1))
+                    .map(|it| **it)
+            });
+            let answer = match target {
+                Some(target) => {
+                    self.ask(target, GroupRequest(config.group, call.clone()))
+                        .await
+                }
+                None => None,
+            };
+            let is_redirected = {
+                let mut hints = self.hints(&config);
+                match answer {
+                    Some(GroupAnswer::Served(reply, voters)) => {
+                        (hints.leader, hints.voters) = (target, Some((voters, config.voters)));
+                        return Ok(reply);
+                    }
+                    Some(GroupAnswer::Elsewhere(leader)) => hints.leader = leader,
+                    None => hints.leader = None,
+                }
+                leader.is_none() && hints.leader.is_some()
+            };
+            if began.elapsed() >= CALL_PATIENCE {
+                let silent = || "no majority of the voters answers".to_owned();
+                return Err(self.describe_absence(&config).unwrap_or_else(silent));
+            }
+            if !is_redirected {
+                sleep(RETRY_PAUSE + began.elapsed() / 20).await;
+            }
+        }
+    }
+
+    async fn ask(&self, voter: NodeId, request: GroupRequest) -> Option<GroupAnswer> {
+        match voter == self.members.id() {
+            true => Some(self.own_voter(request.0).await.ok()?.lead(request.1).await),
+            false => self.members.call(voter, &request).await.ok(),
+        }
+    }
+
+    pub(super) async fn write(&self, command: LeaseCommand) -> GroupResult<LeaseOutcome> {
+        match self.call(GroupCall::Write(command)).await? {
+            GroupReply::Written(outcome) => Ok(outcome),
+            _ => Err(MALFORMED.to_owned()),
+        }
+    }
+
+    /// Returns each lease that exists, with its age.
+    pub(super) async fn read(
+        &self,
+        leases: Vec<LeaseId>,
+    ) -> GroupResult<Vec<Option<(LeaseState, Duration)>>> {
+        let count = leases.len();
+        match self.call(GroupCall::Read(leases)).await? {
+            GroupReply::States(states) if states.len() == count => Ok(states),
+            _ => Err(MALFORMED.to_owned()),
+        }
+    }
+
+    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+        table.serve(
+            self,
+            |this, peer, VoterRequest(group, message)| async move {
+                match this.members.may_write(peer) {
+                    true => this.own_voter(group).await?.receive(message).await,
+                    false => Err("the member may not vote".to_owned()),
+                }
+            },
+        );
+        table.serve(self, |this, peer, GroupRequest(group, call)| async move {
+            match matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(_))
+                && !this.members.may_write(peer)
+            {
+                true => Err("the member may not write".to_owned()),
+                false => Ok(this.own_voter(group).await?.lead(call).await),
+            }
+        });
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.options.state.join("ordering")
+    }
+
+    /// Returns this node's voter if it runs.
+    pub(super) async fn running_voter(&self) -> Option<Arc<LocalVoter>> {
+        self.state.voter.lock().await.clone()
+    }
+
+    /// Returns this node's voter of a group, and starts it if necessary.
+    async fn own_voter(&self, group: u64) -> GroupResult<Arc<LocalVoter>> {
+        self.require_membership()?;
+        let mut voter = self.state.voter.lock().await;
+        if let Some(running) = voter.as_ref().filter(|it| it.group == group) {
+            return Ok(running.clone());
+        }
+        let is_listed =
+            |it: &OrderingConfig| it.group == group && it.voters.contains(&self.members.id());
+        let config = self
+            .config()
+            .filter(is_listed)
+            .ok_or("this node is no voter of the group")?;
+        let failure = self.hints(&config).failure.clone();
+        if let Some((why, _)) = failure.filter(|it| it.1.elapsed() < RESTART_PAUSE) {
+            return Err(why);
+        }
+        if let Some(earlier) = voter.take() {
+            earlier.stop().await;
+        }
+        // A caller can be dropped at any moment, and must not leave a second instance on the same files.
+        let dir = self.dir().join(format!("{group:016x}"));
+        let start = LocalVoter::start(self.members.clone(), &config, dir);
+        let started =
+            tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(start));
+        let started = started.inspect_err(|why| self.note_failure(&config, why))?;
+        Ok(voter.insert(Arc::new(started)).clone())
+    }
+
+    fn note_failure(&self, config: &OrderingConfig, why: &str) {
+        if self.voter_failure(config).is_none() {
+            tracing::error!("this node cannot vote for ordered directories: {why}");
+        }
+        self.hints(config).failure = Some((why.to_owned(), Instant::now()));
+    }
+
+    /// Runs the timers of this node's voter, and starts and stops it as the setting says.
+    pub(super) async fn run(&self) {
+        let mut settings = self.settings.watch();
+        loop {
+            settings.mark_unchanged();
+            let config = self.config();
+            let mut running = self.state.voter.lock().await;
+            let is_listed = config
+                .as_ref()
+                .is_some_and(|it| it.voters.contains(&self.members.id()));
+            let is_current = |voter: &LocalVoter| {
+                is_listed && config.as_ref().is_some_and(|it| it.group == voter.group)
+            };
+            if let Some(ended) = running.take_if(|it| !is_current(it) || it.failure().is_some()) {
+                config
+                    .iter()
+                    .zip(ended.failure())
+                    .for_each(|(config, why)| self.note_failure(config, &why));
+                ended.stop().await;
+            }
+            drop(running);
+            let Some(config) = config else {
+                let _the_sender_outlives_the_job = settings.changed().await;
+                continue;
+            };
+            if is_listed && let Ok(voter) = self.own_voter(config.group).await {
+                voter.tick().await;
+            }
+            let is_absent = self.describe_absence(&config).is_some();
+            {
+                let since = &mut self.hints(&config).lacks_majority_since;
+                *since = is_absent.then(|| since.unwrap_or_else(Instant::now));
+            }
+            sleep(if is_listed { TICK } else { 5 * TICK }).await;
+        }
+    }
+}
+
+pub(super) const MALFORMED: &str = "the voters' answer is malformed";

@@ -1,0 +1,507 @@
+//! Gets, renews and passes on one lease, as its [`crate::model::lease::tenure`] demands.
+//!
+//! Invariants: a lease opens only once the view has the accepted commit, and leaves only once the voters
+//! have all changes. Tasks: one for each ordered directory.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::OrderingService;
+use super::commits::CommitCourier;
+use super::group::{GroupResult, MALFORMED, VoterGroup};
+use super::wire::{RecallAnswer, RecallRequest};
+use crate::base::clock;
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseState};
+use crate::model::lease::tenure::{
+    AcquisitionStep, LeaseTenure, TenureDuty, WISH_TIME, plan_acquisition,
+};
+use crate::model::lease::{LeaseRefusal, OrderedDirectory};
+use crate::services::blocking::Blocking;
+use crate::services::members::MemberService;
+use crate::volume::Volume;
+use crate::volume::ordered::board::LeaseBoard;
+
+/// The keeper looks at its lease at least this often.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a holder lets a recall wait for locks to end. A lock that does not wait fails after that.
+const RECALL_PATIENCE: Duration = Duration::from_millis(250);
+/// The same while no lock is held, which stays below the timeout of the request.
+const HANDOVER_PATIENCE: Duration = Duration::from_millis(1200);
+/// How long the voters may lack a directory that a command is just ordering.
+const SETUP_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A node that has asked for the lease.
+struct LeaseClaimant {
+    fence: u64,
+    waits_since: Duration,
+    asked_at: Duration,
+    reply: oneshot::Sender<RecallAnswer>,
+}
+
+#[derive(Default)]
+struct KeeperMemory {
+    claimants: BTreeMap<NodeId, LeaseClaimant>,
+    /// The latest known holder with its fencing number.
+    holder: Option<(NodeId, u64)>,
+    /// The holder has failed a forwarded write, perhaps because its disk is full.
+    is_holder_failing: bool,
+}
+
+/// See the module documentation.
+pub(super) struct LeaseKeeper {
+    pub(super) volume: Arc<Volume>,
+    pub(super) directory: OrderedDirectory,
+    members: Arc<MemberService>,
+    group: Arc<VoterGroup>,
+    courier: Arc<CommitCourier>,
+    memory: Mutex<KeeperMemory>,
+    /// Held while the lease is acquired or given up.
+    moving: tokio::sync::Mutex<()>,
+}
+
+impl LeaseKeeper {
+    pub(super) fn new(
+        service: &OrderingService,
+        volume: Arc<Volume>,
+        directory: OrderedDirectory,
+    ) -> Self {
+        let (members, group, courier) = (
+            service.members.clone(),
+            service.group.clone(),
+            service.courier.clone(),
+        );
+        Self {
+            volume,
+            directory,
+            members,
+            group,
+            courier,
+            memory: Mutex::default(),
+            moving: Default::default(),
+        }
+    }
+
+    fn board(&self) -> &LeaseBoard {
+        self.volume.ordered().board()
+    }
+
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&LeaseTenure, Duration) -> T) -> Option<T> {
+        self.board().inspect(self.directory.lease, read)
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut LeaseTenure, Duration) -> T) -> Option<T> {
+        self.board().update(self.directory.lease, change)
+    }
+
+    fn has_changes(&self) -> bool {
+        self.volume.ordered().has_changes(self.directory.lease)
+    }
+
+    /// Returns the node that held the lease when this node last heard of it.
+    pub(super) fn known_holder(&self) -> Option<NodeId> {
+        lock(&self.memory).holder.map(|it| it.0)
+    }
+
+    pub(super) fn note_holder(&self, state: &LeaseState) {
+        let mut memory = lock(&self.memory);
+        if memory.holder.is_none_or(|it| it.1 <= state.fence) {
+            memory.holder = state.holder.map(|it| (it, state.fence));
+        }
+    }
+
+    pub(super) fn doubt_holder(&self) {
+        lock(&self.memory).is_holder_failing = true;
+    }
+
+    /// Returns `true` once after each [`Self::doubt_holder`].
+    pub(super) fn take_doubt(&self) -> bool {
+        std::mem::take(&mut lock(&self.memory).is_holder_failing)
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
+        tokio::join!(self.keep(), self.keep_renewing());
+    }
+
+    async fn keep(self: &Arc<Self>) {
+        let mut wanted_since = None;
+        loop {
+            let mut stirred = pin!(self.board().stirred.notified());
+            stirred.as_mut().enable();
+            let moving = self.moving.lock().await;
+            let has_changes =
+                self.inspect(|it, _| it.fence().is_none()) == Some(true) && self.has_changes();
+            let duty = self.update(|tenure, now| {
+                let duty = tenure.next_duty(has_changes, now);
+                if matches!(duty, TenureDuty::HandOver(_)) {
+                    tenure.close();
+                }
+                duty
+            });
+            let done = match duty.unwrap_or(TenureDuty::Wait(None)) {
+                TenureDuty::Acquire => {
+                    let is_first = wanted_since.is_none();
+                    self.acquire(
+                        *wanted_since.get_or_insert_with(clock::since_boot),
+                        is_first,
+                    )
+                    .await
+                }
+                TenureDuty::HandOver(fence) => {
+                    wanted_since = None;
+                    self.hand_over(fence).await
+                }
+                TenureDuty::Wait(until) => {
+                    drop(moving);
+                    wanted_since = None;
+                    let left =
+                        until.map_or(IDLE_INTERVAL, |it| it.saturating_sub(clock::since_boot()));
+                    let _looked_at_again = timeout(left, stirred).await;
+                    continue;
+                }
+            };
+            drop(moving);
+            if let Err(why) = done {
+                self.refuse(why);
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    fn refuse(&self, why: String) {
+        if self.inspect(|it, _| it.fence().is_none()) == Some(true) && self.has_changes() {
+            self.board().report_unconfirmed(why.clone());
+        }
+        self.board()
+            .refuse(self.directory.lease, LeaseRefusal::Unavailable(why));
+    }
+
+    async fn keep_renewing(&self) {
+        loop {
+            let mut stirred = pin!(self.board().stirred.notified());
+            stirred.as_mut().enable();
+            let (next, now) = (
+                self.inspect(LeaseTenure::next_renewal).flatten(),
+                clock::since_boot(),
+            );
+            let Some((fence, _)) = next.filter(|it| it.1 <= now) else {
+                // The timer of the runtime stands still while the machine sleeps.
+                let left = next.map_or(IDLE_INTERVAL, |it| (it.1 - now).min(IDLE_INTERVAL));
+                let _looked_at_again = timeout(left, stirred).await;
+                continue;
+            };
+            let (leases, answers) = (vec![(self.directory.lease, fence)], Vec::new());
+            match self
+                .group
+                .write(LeaseCommand::Accept {
+                    leases,
+                    commit: None,
+                    answers,
+                })
+                .await
+            {
+                Ok(LeaseOutcome::Done) => drop(self.update(|it, _| it.renew(fence, now))),
+                Ok(_) => drop(self.update(|it, _| it.lose(fence))),
+                Err(why) => {
+                    self.refuse(why);
+                    sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Makes one step towards holding the lease. The first one trusts the known holder, to save a round trip.
+    async fn acquire(self: &Arc<Self>, wanted_since: Duration, is_first: bool) -> GroupResult<()> {
+        let (me, lease) = (self.members.id(), self.directory.lease);
+        if !self.members.may_write(me) || self.volume.is_waiting_for_space() {
+            self.update(|it, _| it.end_recall());
+            return Err(match self.volume.is_waiting_for_space() {
+                true => "the disk of this node is full".to_owned(),
+                false => "this node is read-only, or no member".to_owned(),
+            });
+        }
+        let has_state = self.has_changes() || self.inspect(|it, _| it.locks > 0) == Some(true);
+        let is_wanted = self.inspect(LeaseTenure::is_wanted) == Some(true);
+        let known = lock(&self.memory).holder.filter(|it| it.0 != me);
+        if let Some(holder) = known.filter(|_| is_first && is_wanted && !has_state) {
+            return self.ask(holder, wanted_since, false).await;
+        }
+        let Some((state, age)) = self.group.read(vec![lease]).await?.pop().flatten() else {
+            sleep(RETRY_PAUSE).await;
+            return match clock::since_boot() < wanted_since + SETUP_PATIENCE {
+                true => Ok(()),
+                false => {
+                    Err("a `cellfs order` has not finished; run that command again".to_owned())
+                }
+            };
+        };
+        self.note_holder(&state);
+        match plan_acquisition(me, (&state, age), has_state) {
+            AcquisitionStep::SetAside => self.catch_up(&state, true).await,
+            _ if !is_wanted && state.holder != Some(me) => {
+                self.update(|it, _| it.end_recall());
+                Ok(())
+            }
+            AcquisitionStep::Ask(holder) => {
+                self.ask((holder, state.fence), wanted_since, true).await
+            }
+            AcquisitionStep::Take => {
+                let asked_at = clock::since_boot();
+                match self
+                    .group
+                    .write(LeaseCommand::Take {
+                        lease,
+                        node: me,
+                        renewal: state.renewal,
+                    })
+                    .await?
+                {
+                    LeaseOutcome::Granted(state) => self.adopt(&state, asked_at).await,
+                    _ => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Brings the accepted commit here, which may be this node's own. With `sets_aside`, the rest then goes.
+    async fn catch_up(self: &Arc<Self>, state: &LeaseState, sets_aside: bool) -> GroupResult<()> {
+        self.courier
+            .obtain(&self.volume, &state.accepted)
+            .await
+            .map_err(|it| it.what)?;
+        if sets_aside {
+            let done =
+                self.blocking(|this| Ok(this.volume.ordered().set_aside(this.directory.lease)?));
+            done.await
+                .map_err(|it| format!("the unaccepted changes cannot be set aside: {}", it.what))?;
+        }
+        Ok(())
+    }
+
+    async fn ask(
+        self: &Arc<Self>,
+        (holder, fence): (NodeId, u64),
+        since: Duration,
+        is_current: bool,
+    ) -> GroupResult<()> {
+        let (asked_at, lease) = (clock::since_boot(), self.directory.lease);
+        let request = RecallRequest {
+            lease: (lease, fence),
+            waited: asked_at.saturating_sub(since),
+        };
+        let in_use = || {
+            self.board()
+                .refuse(lease, LeaseRefusal::InUse(self.members.name_of(holder)));
+        };
+        match self.members.call(holder, &request).await {
+            Ok(RecallAnswer::Passed(state)) if state.holder == Some(self.members.id()) => {
+                return self.adopt(&state, asked_at).await;
+            }
+            Ok(RecallAnswer::Passed(state)) => self.note_holder(&state),
+            Ok(RecallAnswer::InUse) => in_use(),
+            Ok(RecallAnswer::Later) => {}
+            // The holder's programs may still have locks, until its lease runs out.
+            Err(_) if is_current => {
+                in_use();
+                sleep(RETRY_PAUSE).await;
+            }
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn adopt(self: &Arc<Self>, state: &LeaseState, asked_at: Duration) -> GroupResult<()> {
+        self.note_holder(state);
+        self.update(|it, _| it.grant(state.fence, asked_at));
+        let granted_at = clock::since_boot();
+        let mut done = self.catch_up(state, false).await;
+        if done.is_ok() && self.volume.ordered().has_lost_answers() {
+            done = self.catch_up(state, true).await;
+        }
+        // Waiting for the previous holder's locks does not count as a cost of the handover.
+        let asking = (granted_at - asked_at).min(Duration::from_millis(10));
+        self.update(|tenure, now| match done {
+            Ok(()) => tenure.open(asking + (now - granted_at), now),
+            Err(_) => tenure.lose(state.fence),
+        });
+        done
+    }
+
+    pub(super) async fn serve_recall(&self, from: NodeId, request: RecallRequest) -> RecallAnswer {
+        let (fence, (reply, mut answer)) = (request.lease.1, oneshot::channel());
+        if self
+            .inspect(|it, _| it.fence())
+            .flatten()
+            .is_some_and(|it| it != fence)
+        {
+            return RecallAnswer::Later;
+        }
+        let asked_at = clock::since_boot();
+        let waits_since = asked_at.saturating_sub(request.waited);
+        lock(&self.memory).claimants.insert(
+            from,
+            LeaseClaimant {
+                fence,
+                waits_since,
+                asked_at,
+                reply,
+            },
+        );
+        // Without the lease, the keeper finds out whether the voters still name this node, as after a restart.
+        let is_holder = self.update(|tenure, now| {
+            tenure.recall(now);
+            tenure.fence().is_some()
+        });
+        if is_holder != Some(true) {
+            sleep(Duration::from_millis(5)).await;
+            return RecallAnswer::Later;
+        }
+        loop {
+            if let Ok(answer) = timeout(RECALL_PATIENCE, &mut answer).await {
+                return answer.unwrap_or(RecallAnswer::Later);
+            }
+            let has_locks = self.update(|tenure, now| {
+                tenure.recall(now);
+                tenure.locks + tenure.lost_locks > 0
+            });
+            if has_locks == Some(true) {
+                return RecallAnswer::InUse;
+            } else if clock::since_boot() >= asked_at + HANDOVER_PATIENCE {
+                return RecallAnswer::Later;
+            }
+        }
+    }
+
+    /// Waits until the voters have all changes of the directory.
+    async fn flush(self: &Arc<Self>) -> CommandResult<()> {
+        if !self.has_changes() && !self.volume.ordered().has_proposal() {
+            return Ok(());
+        }
+        self.blocking(|this| {
+            Ok(this
+                .volume
+                .ordered()
+                .flush(this.board().withdrawal_count(), true)?)
+        })
+        .await
+    }
+
+    /// Gives up a closed lease by `command`, once the voters have all changes. Otherwise opens it again.
+    async fn give_up(
+        self: &Arc<Self>,
+        fence: u64,
+        command: impl FnOnce() -> Option<LeaseCommand>,
+    ) -> GroupResult<Option<LeaseOutcome>> {
+        let flushed = self.flush().await.map_err(|it| it.what);
+        let Some(command) = flushed.as_ref().ok().and_then(|()| command()) else {
+            self.update(|tenure, now| tenure.open(Duration::ZERO, now));
+            return flushed.map(|()| None);
+        };
+        // If the answer gets lost, the voters tell later who has the lease.
+        self.update(|it, _| it.lose(fence));
+        self.group.write(command).await.map(Some)
+    }
+
+    async fn hand_over(self: &Arc<Self>, fence: u64) -> GroupResult<()> {
+        let choose = || {
+            let (memory, now) = (lock(&self.memory), clock::since_boot());
+            let is_waiting = |it: &LeaseClaimant| {
+                !it.reply.is_closed() || now < it.asked_at + WISH_TIME + RECALL_PATIENCE
+            };
+            let waiting = memory
+                .claimants
+                .iter()
+                .filter(|it| it.1.fence == fence && is_waiting(it.1));
+            let next = waiting.min_by_key(|it| (it.1.reply.is_closed(), it.1.waits_since))?;
+            Some(LeaseCommand::HandOver(
+                (self.directory.lease, fence),
+                Some(*next.0),
+            ))
+        };
+        let outcome = self.give_up(fence, choose).await;
+        self.update(|it, _| it.end_recall());
+        let claimants = std::mem::take(&mut lock(&self.memory).claimants);
+        if let Some(LeaseOutcome::Granted(state)) = outcome? {
+            self.note_holder(&state);
+            for claimant in claimants.into_values() {
+                let _it_asks_the_voters_otherwise =
+                    claimant.reply.send(RecallAnswer::Passed(state.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the lease if this node holds it and nothing uses it. Returns its fencing number.
+    fn close_if_idle(&self) -> Option<u64> {
+        self.update(|tenure, _| {
+            let fence = tenure.fence().filter(|_| tenure.uses + tenure.locks == 0)?;
+            tenure.close();
+            Some(fence)
+        })?
+    }
+
+    pub(super) async fn step_down(self: &Arc<Self>, releases: bool) -> CommandResult<()> {
+        self.flush().await?;
+        if releases && self.inspect(|it, _| it.fence()).flatten().is_some() {
+            let _moving = self.moving.lock().await;
+            if let Some(fence) = self.close_if_idle() {
+                let release = || Some(LeaseCommand::HandOver((self.directory.lease, fence), None));
+                self.give_up(fence, release)
+                    .await
+                    .map_err(CommandError::failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the directory's register, after which no node can get the lease.
+    pub(super) async fn retire(self: &Arc<Self>) -> CommandResult<()> {
+        let (lease, began) = (self.directory.lease, clock::since_boot());
+        loop {
+            let enter = move |this: &Arc<Self>| {
+                Ok(this.volume.ordered().board().enter(lease, WISH_TIME)?)
+            };
+            let guard = self.blocking(enter).await?;
+            let _moving = self.moving.lock().await;
+            drop(guard);
+            let Some(fence) = self.close_if_idle() else {
+                if clock::since_boot() >= began + 2 * WISH_TIME {
+                    return Err(CommandError::failed(LeaseRefusal::InUse(
+                        "this node".to_owned(),
+                    )));
+                }
+                sleep(RETRY_PAUSE / 10).await;
+                continue;
+            };
+            let removed = self
+                .give_up(fence, || Some(LeaseCommand::Remove((lease, fence))))
+                .await;
+            return match removed.map_err(CommandError::failed)? {
+                Some(LeaseOutcome::TooManyLocks) => Err(CommandError::failed(
+                    "files in the directory have git-lfs locks",
+                )
+                .hint("list them with git lfs locks, and release them with git lfs unlock")),
+                Some(LeaseOutcome::Done) => Ok(()),
+                // A repetition of the command finds the register gone.
+                Some(LeaseOutcome::Stale(_)) => match self
+                    .group
+                    .read(vec![lease])
+                    .await
+                    .map_err(CommandError::failed)?[0]
+                {
+                    Some(_) => continue,
+                    None => Ok(()),
+                },
+                _ => Err(CommandError::failed(MALFORMED)),
+            };
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The file of a voter's log: a version byte, then records with a length and two checksums.
+//!
+//! Invariant: a record is durable before the next one is written, so only the last can be torn. Any other
+//! damage is an error: a voter that forgets a vote or an entry could undo an accepted commit.
+//! Threads: one at a time, which may block.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use crate::base::{durable, format};
+
+const HEADER_BYTES: usize = 12;
+
+#[derive(Debug)]
+pub(super) struct LogFile {
+    path: PathBuf,
+    file: File,
+}
+
+fn frame(record: &[u8]) -> io::Result<Vec<u8>> {
+    let len = u32::try_from(record.len()).map_err(io::Error::other)?;
+    let header = [len, crc32fast::hash(record)]
+        .map(u32::to_le_bytes)
+        .concat();
+    Ok([&header[..], &crc32fast::hash(&header).to_le_bytes(), record].concat())
+}
+
+/// Returns the record at the start of `bytes`, if it is intact.
+fn unframe(bytes: &[u8]) -> Option<&[u8]> {
+    let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+    let [len, sum, header_sum] =
+        std::array::from_fn(|at| u32::from_le_bytes(header.as_chunks().0[at]));
+    let record = rest
+        .get(..len as usize)
+        .filter(|_| crc32fast::hash(&header[..8]) == header_sum)?;
+    (crc32fast::hash(record) == sum).then_some(record)
+}
+
+impl LogFile {
+    /// Opens or creates the file, and returns its records.
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Vec<u8>>)> {
+        if !path.try_exists()? {
+            durable::replace(path, &[format::ORDERING], 0o600)?;
+        }
+        let invalid = |why| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{} {why}", path.display()),
+            )
+        };
+        let bytes = std::fs::read(path)?;
+        let mut rest = bytes
+            .strip_prefix(&[format::ORDERING])
+            .ok_or_else(|| invalid("has an unknown format"))?;
+        let mut records = Vec::new();
+        while let Some(record) = unframe(rest) {
+            records.push(record.to_vec());
+            rest = &rest[HEADER_BYTES + record.len()..];
+        }
+        if (1..rest.len()).any(|at| unframe(&rest[at..]).is_some()) {
+            return Err(invalid("is damaged"));
+        }
+        let file = OpenOptions::new().append(true).open(path)?;
+        file.set_len((bytes.len() - rest.len()) as u64)?;
+        // After a failed sync of an earlier run, the records may be in the page cache alone.
+        let mut log = Self {
+            path: path.to_owned(),
+            file,
+        };
+        log.replace(&records)?;
+        Ok((log, records))
+    }
+
+    /// Adds a record durably. After an error, the file must be opened again.
+    pub(super) fn append(&mut self, record: &[u8]) -> io::Result<()> {
+        self.file.write_all(&frame(record)?)?;
+        self.file.sync_data()
+    }
+
+    /// Replaces all records at once.
+    pub(super) fn replace(&mut self, records: &[Vec<u8>]) -> io::Result<()> {
+        let mut bytes = vec![format::ORDERING];
+        for record in records {
+            bytes.extend(frame(record)?);
+        }
+        durable::replace(&self.path, &bytes, 0o600)?;
+        self.file = OpenOptions::new().append(true).open(&self.path)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_torn_end_is_dropped_and_other_damage_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let records = [b"first".to_vec(), b"second".to_vec()];
+        let (mut log, _) = LogFile::open(&path).unwrap();
+        records.iter().for_each(|it| log.append(it).unwrap());
+        let whole = std::fs::read(&path).unwrap();
+        let second = 1 + HEADER_BYTES + records[0].len();
+        let open = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            LogFile::open(&path).map(|it| it.1)
+        };
+        for len in second..whole.len() {
+            assert_eq!(open(&whole[..len]).unwrap(), records[..1]);
+        }
+        assert_eq!(open(&[&whole[..], &[0; 40]].concat()).unwrap(), records);
+        for at in 0..second {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 4;
+            assert!(open(&damaged).is_err(), "byte {at}");
+        }
+        assert!(open(&[]).is_err());
+    }
+}

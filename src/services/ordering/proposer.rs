@@ -1,0 +1,111 @@
+//! Has the voters accept a volume's proposal: first a majority stores it, then the log names it.
+//!
+//! Commits that are made during a round share the next one. Invariant: a proposal is admitted only
+//! after the log has it under the fencing numbers of all its leases. Tasks: one for each volume.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::commits::CommitCourier;
+use super::group::{GroupResult, MALFORMED};
+use super::wire::StoreRequest;
+use crate::base::clock;
+use crate::model::lease::registers::{LeaseCommand, LeaseOutcome};
+use crate::network::replicator::exchange::oid_to_bytes;
+use crate::services::blocking::Blocking;
+use crate::volume::Volume;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A voter that fails at once, as during its restart, is asked again for this long before programs hear of it.
+const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
+/// A round that waits for a lease is tried again after this long, even if nothing has changed.
+const LEASE_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
+    let (board, mut failing_since) = (volume.ordered().board(), None);
+    loop {
+        let mut stirred = pin!(board.stirred.notified());
+        stirred.as_mut().enable();
+        if !volume.ordered().has_proposal() {
+            failing_since = None;
+            stirred.await;
+            continue;
+        }
+        let began = clock::since_boot();
+        match propose(&courier, &volume).await {
+            Ok(true) => failing_since = None,
+            Ok(false) => drop(timeout(LEASE_PAUSE, stirred).await),
+            Err(why) => {
+                let failing_for = clock::since_boot() - *failing_since.get_or_insert(began);
+                if failing_for >= FAILURE_PATIENCE {
+                    board.report_unconfirmed(why);
+                }
+                sleep(RETRY_PAUSE + failing_for.min(FAILURE_PATIENCE) / 10).await;
+            }
+        }
+    }
+}
+
+/// Runs one round. Returns `false` if a keeper has to get a lease back first.
+async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupResult<bool> {
+    let (board, group) = (volume.ordered().board(), &courier.group);
+    let snapshot = courier.blocking_with(volume, |_, it| {
+        Ok((it.ordered().snapshot()?, it.ordered().has_lost_answers()))
+    });
+    let (Some(snapshot), false) = snapshot.await.map_err(|it| it.what)? else {
+        return Ok(false);
+    };
+    let Some(leases) = board.fences_for(&snapshot.leases, snapshot.withdrawals) else {
+        return Ok(false);
+    };
+    let mut commit = None;
+    if let Some(head) = snapshot.head {
+        let config = group.config().ok_or("the directory is no longer ordered")?;
+        let request = StoreRequest {
+            volume: volume.name().clone(),
+            base: snapshot.base,
+            heads: vec![head],
+            packs: snapshot
+                .packs
+                .into_iter()
+                .map(|(head, pack)| (head, pack.into()))
+                .collect(),
+            large: snapshot.large.iter().map(oid_to_bytes).collect(),
+        };
+        let stored = courier.store_on(&group.voters(&config), request).await;
+        commit = Some((
+            head,
+            stored.map_err(|why| group.describe_absence(&config).unwrap_or(why))?,
+        ));
+    }
+    let (asked_at, answers) = (clock::since_boot(), snapshot.answers);
+    let accept = LeaseCommand::Accept {
+        leases: leases.clone(),
+        commit,
+        answers: answers.clone(),
+    };
+    match group.write(accept).await? {
+        LeaseOutcome::Done => {
+            for (lease, fence) in leases {
+                board.update(lease, |it, _| it.renew(fence, asked_at));
+            }
+            courier
+                .admit(volume, snapshot.head.as_slice())
+                .await
+                .map_err(|it| it.what)?;
+            board.remove_answers(&answers);
+        }
+        LeaseOutcome::Stale(lost) => {
+            for (lease, fence) in leases.into_iter().filter(|it| lost.contains(&it.0)) {
+                board.update(lease, |it, _| it.lose(fence));
+            }
+        }
+        // The answer has named the new voters.
+        LeaseOutcome::TooFewCopies => {}
+        _ => return Err(MALFORMED.to_owned()),
+    }
+    Ok(true)
+}

@@ -1,0 +1,424 @@
+//! Orders a directory, ends its ordering, and starts a new group after a majority is lost.
+//!
+//! Ordering has three steps. The setting makes every member refuse changes without the lease. Each member
+//! then names the heads with its earlier changes. Last, the voters get a register with those heads.
+//!
+//! Invariant: no lease exists before every writing member has taken the second step.
+
+use std::sync::Arc;
+
+use super::OrderingService;
+use super::config::{self, DIRECTORIES_MAX, OrderingConfig};
+use super::wire::BeginRequest;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::precondition::RequestConditions;
+use crate::base::timeouts;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit, WriteAttributes};
+use crate::model::lease::registers::LeaseCommand;
+use crate::model::lease::{OrderedDirectory, OrderedHead};
+use crate::network::peers::MemberInfo;
+use crate::network::request::RequestError;
+use crate::services::blocking::Blocking;
+use crate::volume::Volume;
+
+pub(super) const RECOVER_HINT: &str = "start the missing voters; only if they are lost for good: cellfs node forget each, then cellfs order --recover";
+
+pub(super) fn without_majority(why: String) -> CommandError {
+    CommandError::failed(why).hint(RECOVER_HINT)
+}
+
+impl OrderingService {
+    /// Changes the setting, and applies it here. Returns the members that have not confirmed.
+    pub(super) async fn edit_config(
+        self: &Arc<Self>,
+        edit: impl FnOnce(Option<OrderingConfig>) -> CommandResult<Option<OrderingConfig>>
+        + Send
+        + 'static,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        let roles = self.roles.clone();
+        let update = move |value: Option<&[u8]>| {
+            let Some(mut config) = edit(OrderingConfig::decode(value))? else {
+                return Ok(None);
+            };
+            config.directories.retain(|it| !roles.is_removed(&it.0));
+            config.encode()
+        };
+        let unconfirmed = self.settings.update(config::KEY, update).await?;
+        let _the_job_repeats_it = self.apply_config().await;
+        Ok(unconfirmed)
+    }
+
+    pub(super) async fn serve_begin(
+        self: &Arc<Self>,
+        request: BeginRequest,
+    ) -> CommandResult<Vec<OrderedHead>> {
+        let path = VolumePath::new(&request.path).map_err(CommandError::failed)?;
+        if let Some((group, lease)) = request.expected {
+            if !self
+                .config()
+                .is_some_and(|it| it.group == group && it.leases().contains(&lease))
+            {
+                return Err(CommandError::failed(
+                    "another change of the ordered directories came between",
+                ));
+            }
+            self.apply_config().await?;
+        }
+        let Some(volume) = self.volumes.get(&request.volume) else {
+            return Ok(Vec::new());
+        };
+        self.blocking_with(&volume, move |_, volume| {
+            volume.flush_all()?;
+            match volume.ordered().find_obstacle(&path)? {
+                Some(why) => Err(CommandError::failed(why)),
+                None => Ok(volume.view().heads.iter().map(OrderedHead::from).collect()),
+            }
+        })
+        .await
+    }
+
+    /// Sends a [`BeginRequest`] to `members`, and waits until this node has all their heads.
+    async fn gather(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        members: &[MemberInfo],
+        request: &BeginRequest,
+    ) -> CommandResult<()> {
+        let ask = |member: &MemberInfo| {
+            let (node, name) = (member.node, member.name.clone());
+            async move {
+                let answer = match node == self.members.id() {
+                    true => Ok(self
+                        .serve_begin(request.clone())
+                        .await
+                        .map_err(|it| it.what)),
+                    false => self.members.call(node, request).await,
+                };
+                match answer {
+                    Ok(Ok(heads)) => Ok(heads),
+                    Ok(Err(why)) => Err(CommandError::failed(format!("on {name}, {why}"))
+                        .hint("end that, and run the command again")),
+                    Err(RequestError::Refused) => Err(CommandError::failed(format!(
+                        "{name} runs an older release, which would write there without the lease"
+                    ))
+                    .hint("upgrade cellfs there, and run: cellfs node restart")),
+                    Err(_) => Err(CommandError::failed(format!(
+                        "{name} is not connected, and every writing member must agree"
+                    ))
+                    .hint(format!(
+                        "start it, or upgrade it if it runs an older release; only if it is gone for good: cellfs node forget {}",
+                        self.members.argument_for(node)
+                    ))),
+                }
+            }
+        };
+        let heads = futures::future::try_join_all(members.iter().map(ask)).await?;
+        let dots = Vec::from_iter(heads.iter().flatten().map(|it| it.dot));
+        self.courier
+            .await_commits(volume, &dots, timeouts::TRANSFER)
+            .await
+    }
+
+    fn writers(&self) -> Vec<MemberInfo> {
+        self.members
+            .current()
+            .into_iter()
+            .filter(|it| !it.read_only)
+            .collect()
+    }
+
+    /// Takes the second and the third step.
+    async fn register(
+        self: &Arc<Self>,
+        (volume, members): (&Arc<Volume>, &[MemberInfo]),
+        (group, directory): (u64, &OrderedDirectory),
+    ) -> CommandResult<()> {
+        let (path, expected) = (
+            directory.path.as_bytes().to_vec(),
+            Some((group, directory.lease)),
+        );
+        self.gather(
+            volume,
+            members,
+            &BeginRequest {
+                volume: volume.name().clone(),
+                path,
+                expected,
+            },
+        )
+        .await?;
+        if !volume.ordered().has_directory(&directory.path)? {
+            return Err(CommandError::failed(format!(
+                "/{} was moved or deleted meanwhile",
+                directory.path
+            )));
+        }
+        let heads = Vec::from_iter(volume.view().heads.iter().map(OrderedHead::from));
+        self.group
+            .write(LeaseCommand::Create(directory.lease, heads))
+            .await
+            .map_err(without_majority)?;
+        Ok(())
+    }
+
+    /// Makes a directory ordered, and creates it if it is missing. Does nothing if it is ordered.
+    pub(super) async fn order(
+        self: &Arc<Self>,
+        volume: Arc<Volume>,
+        path: VolumePath,
+        voters: Option<Vec<NodeId>>,
+    ) -> CommandResult<()> {
+        let (name, members, config) = (volume.name().clone(), self.writers(), self.config());
+        let directories = config
+            .as_ref()
+            .map(|it| it.directories_of(&name))
+            .unwrap_or_default();
+        let related = directories
+            .into_iter()
+            .find(|it| it.path.starts_with(&path) || path.starts_with(&it.path));
+        if let Some(other) = related.as_ref().filter(|it| it.path != path) {
+            let what = format!(
+                "/{} is ordered already, and ordered directories cannot lie in each other",
+                other.path
+            );
+            return Err(CommandError::failed(what)
+                .hint("to divide them differently, first run: cellfs order --off DIR"));
+        }
+        let voters = match &config {
+            Some(config) => {
+                let states = self
+                    .group
+                    .read(related.iter().map(|it| it.lease).collect())
+                    .await;
+                if states
+                    .map_err(without_majority)?
+                    .iter()
+                    .any(Option::is_some)
+                {
+                    return Ok(());
+                }
+                config.voters.clone()
+            }
+            None => voters.unwrap_or_else(|| self.choose_voters(std::slice::from_ref(&name))),
+        };
+        let question = BeginRequest {
+            volume: name.clone(),
+            path: path.as_bytes().to_vec(),
+            expected: None,
+        };
+        self.gather(&volume, &members, &question).await?;
+        self.check_voters(&voters, std::slice::from_ref(&name))?;
+        let directory = match related {
+            Some(unfinished) => unfinished,
+            None => {
+                self.create_directory(&volume, path.clone()).await?;
+                OrderedDirectory {
+                    lease: config::new_lease()?,
+                    path,
+                }
+            }
+        };
+        let (new, entry) = (OrderingConfig::new(voters)?, (name, directory.clone()));
+        self.edit_config(move |config| {
+            let mut config = config.unwrap_or(new);
+            let overlaps = |it: &(VolumeName, OrderedDirectory)| {
+                it.0 == entry.0
+                    && (it.1.path.starts_with(&entry.1.path)
+                        || entry.1.path.starts_with(&it.1.path))
+            };
+            config.directories.retain(|it| *it != entry);
+            if config.directories.iter().any(overlaps) {
+                return Err(
+                    CommandError::failed("another node is ordering this directory")
+                        .hint("cellfs order"),
+                );
+            } else if config.directories.len() >= DIRECTORIES_MAX {
+                return Err(CommandError::failed(format!(
+                    "the cell has reached the limit of {DIRECTORIES_MAX} ordered directories"
+                )));
+            }
+            config.directories.push(entry);
+            Ok(Some(config))
+        })
+        .await?;
+        let group = self.config().map_or(0, |it| it.group);
+        let registered = self
+            .register((&volume, &members), (group, &directory))
+            .await;
+        // If only the voters' answer is missing, a lease may exist, and the directory must stay as it is.
+        if registered
+            .as_ref()
+            .is_err_and(|it| it.hint.as_deref() != Some(RECOVER_HINT))
+        {
+            self.unlist(&directory).await?;
+        }
+        registered
+    }
+
+    async fn create_directory(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        path: VolumePath,
+    ) -> CommandResult<()> {
+        self.blocking_with(volume, move |this, volume| {
+            if let Some(local) =
+                crate::services::volumes::local_paths::local_ancestor(volume, &path)?
+            {
+                return Err(CommandError::failed(format!(
+                    "/{local} is local: it stays on this node, and needs no ordering"
+                )));
+            }
+            let (edit, conditions) = (
+                PathEdit::MakeDirectory(WriteAttributes::default()),
+                RequestConditions::default(),
+            );
+            let changes = vec![(
+                PathChange {
+                    path,
+                    edit,
+                    conditions,
+                },
+                NewContent::Bytes(Vec::new()),
+            )];
+            let request = EditRequest {
+                changes,
+                author: this.members.name_of(this.members.id()),
+                is_confined: false,
+            };
+            by_path::edit(volume, request)
+                .map(drop)
+                .map_err(CommandError::failed)
+        })
+        .await
+    }
+
+    async fn unlist(
+        self: &Arc<Self>,
+        directory: &OrderedDirectory,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        let lease = directory.lease;
+        self.edit_config(move |mut config| {
+            config
+                .iter_mut()
+                .for_each(|it| it.directories.retain(|it| it.1.lease != lease));
+            Ok(config)
+        })
+        .await
+    }
+
+    /// Ends the ordering of a directory. Returns the members that refuse changes there until they hear of it.
+    pub(super) async fn end_ordering(
+        self: &Arc<Self>,
+        volume: &Volume,
+        path: &VolumePath,
+    ) -> CommandResult<Vec<MemberInfo>> {
+        let directories = self
+            .config()
+            .map(|it| it.directories_of(volume.name()))
+            .unwrap_or_default();
+        let Some(directory) = directories.into_iter().find(|it| it.path == *path) else {
+            return Err(
+                CommandError::failed(format!("/{path} is not an ordered directory"))
+                    .hint("list them: cellfs order"),
+            );
+        };
+        if self
+            .group
+            .read(vec![directory.lease])
+            .await
+            .map_err(without_majority)?[0]
+            .is_some()
+        {
+            let locks = self
+                .list_path_locks(volume.name())
+                .await
+                .map_err(CommandError::failed)?;
+            if let Some((.., lock)) = locks.iter().find(|it| it.0 == directory.lease) {
+                return Err(CommandError::failed(format!(
+                    "{} holds a git-lfs lock on {}, which would be lost",
+                    lock.owner, lock.path
+                ))
+                .hint("release it with: git lfs unlock"));
+            }
+            self.apply_config().await?;
+            let keeper = self
+                .keeper(directory.lease)
+                .ok_or_else(|| CommandError::bug("the lease has no keeper"))?;
+            keeper.retire().await.map_err(|it| match it.hint {
+                Some(_) => it,
+                None => {
+                    it.hint("end the programs that hold locks there, and run the command again")
+                }
+            })?;
+        }
+        self.unlist(&directory).await
+    }
+
+    /// Gives all directories to a new group, with the content that the connected members have.
+    pub(super) async fn recover(
+        self: &Arc<Self>,
+        voters: Option<Vec<NodeId>>,
+    ) -> CommandResult<()> {
+        let old = self
+            .config()
+            .ok_or_else(|| CommandError::failed("no directory is ordered"))?;
+        if let Ok(states) = self.group.read(old.leases()).await
+            && states.iter().all(Option::is_some)
+        {
+            return Err(CommandError::failed(
+                "a majority of the voters answers, so there is nothing to recover",
+            )
+            .hint("to replace a voter: cellfs order --voters NODE,NODE,NODE"));
+        }
+        let (reachable, mut members) = (self.group.reachable(), self.writers());
+        if let Some(absent) = members
+            .iter()
+            .find(|it| old.voters.contains(&it.node) && !reachable.contains(&it.node))
+        {
+            let what = format!(
+                "the voter {} could come back and accept changes behind the new voters' backs",
+                absent.name
+            );
+            let hint = format!(
+                "start it; or if it is lost for good: cellfs node forget {}",
+                self.members.argument_for(absent.node)
+            );
+            return Err(CommandError::failed(what).hint(hint));
+        }
+        members.retain(|it| reachable.contains(&it.node));
+        let names = Vec::from_iter(old.directories.iter().map(|it| it.0.clone()));
+        let mut new = OrderingConfig::new(voters.unwrap_or_else(|| self.choose_voters(&names)))?;
+        self.check_voters(&new.voters, &names)?;
+        let mut volumes = Vec::new();
+        for (name, OrderedDirectory { path, .. }) in old
+            .directories
+            .into_iter()
+            .filter(|it| !self.roles.is_removed(&it.0))
+        {
+            let volume = self.volumes.require(Some(name.clone()))?;
+            let question = BeginRequest {
+                volume: name.clone(),
+                path: path.as_bytes().to_vec(),
+                expected: None,
+            };
+            self.gather(&volume, &members, &question).await?;
+            new.directories.push((
+                name,
+                OrderedDirectory {
+                    lease: config::new_lease()?,
+                    path,
+                },
+            ));
+            volumes.push(volume);
+        }
+        let stored = new.clone();
+        self.edit_config(|_| Ok(Some(stored))).await?;
+        for (volume, (_, directory)) in volumes.iter().zip(&new.directories) {
+            self.register((volume, &members), (new.group, directory))
+                .await?;
+        }
+        Ok(())
+    }
+}

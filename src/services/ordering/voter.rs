@@ -1,0 +1,380 @@
+//! This node as a voter: an instance of openraft, with its timers and its way to the other voters.
+//!
+//! openraft gives each message as long as the time between two heartbeats, and has no pre-vote. This
+//! file therefore starts the heartbeats and the elections itself: messages get time for slow links, and
+//! a voter that is cut off does not raise its term and unseat the leader when it returns.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{EmptyNode, Raft, RaftNetwork, RaftNetworkFactory, ServerState, SnapshotPolicy};
+use tokio::time::timeout;
+
+use super::config::{OrderingConfig, VoterSets};
+use super::storage::{self, VoterRegisters, voter_sets};
+use super::wire::{
+    GroupAnswer, GroupCall, GroupReply, LogTypes, VoterAnswer, VoterId, VoterMessage, VoterRequest,
+};
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::model::lease::LEASE_TIME;
+use crate::network::request::RequestError;
+use crate::services::members::MemberService;
+
+/// The time that a message and its answer may take.
+const MESSAGE_MS: u64 = 2500;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A voter stands for election after this silence of its leader, and up to a second more. The other
+/// voters refuse any candidate for a little less.
+const LEADER_SILENCE: Duration = Duration::from_millis(MESSAGE_MS + 200);
+/// The same, after an election without a winner.
+const ELECTION_PAUSE: Duration = Duration::from_millis(300);
+/// After an election, holders have this long to renew their leases.
+const RENEWAL_GRACE: Duration = Duration::from_secs(4);
+/// The longest that a new voter may take to get the log.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+struct VoterTimers {
+    /// The last word of a leader, or the last heartbeat or election of this voter.
+    active_at: Instant,
+    jitter: Duration,
+    leads_since: Option<(u64, Instant)>,
+}
+
+/// A running instance.
+pub(super) struct LocalVoter {
+    pub(super) group: u64,
+    pub(super) registers: VoterRegisters,
+    raft: Raft<LogTypes>,
+    members: Arc<MemberService>,
+    timers: Mutex<VoterTimers>,
+    /// Locked during a change of the voters. Holds why the last one has failed.
+    change: Arc<tokio::sync::Mutex<Option<String>>>,
+}
+
+impl LocalVoter {
+    pub(super) async fn start(
+        members: Arc<MemberService>,
+        config: &OrderingConfig,
+        dir: PathBuf,
+    ) -> Result<Self, String> {
+        let opened = tokio::task::spawn_blocking(move || storage::open(&dir)).await;
+        let (log, registers) = opened
+            .map_err(|it| it.to_string())?
+            .map_err(|it| it.to_string())?;
+        let settings = openraft::Config {
+            heartbeat_interval: MESSAGE_MS,
+            election_timeout_min: MESSAGE_MS + 1,
+            election_timeout_max: MESSAGE_MS + 2,
+            enable_tick: false,
+            enable_heartbeat: false,
+            enable_elect: false,
+            install_snapshot_timeout: 30_000,
+            snapshot_max_chunk_size: 256 << 10,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(2000),
+            max_in_snapshot_log_to_keep: 500,
+            ..openraft::Config::default()
+        };
+        let settings = Arc::new(settings.validate().map_err(|it| it.to_string())?);
+        let (me, group) = (members.id(), config.group);
+        let network = VoterLink {
+            members: members.clone(),
+            group,
+            peer: me,
+        };
+        let raft = Raft::new(VoterId(me.0), settings, network, log, registers.clone()).await;
+        let raft = raft.map_err(|it| it.to_string())?;
+        if config.founders.contains(&me) {
+            let founders = BTreeSet::from_iter(config.founders.iter().map(|it| VoterId(it.0)));
+            let _refused_unless_the_log_is_empty = raft.initialize(founders).await;
+        }
+        let timers = VoterTimers {
+            active_at: Instant::now(),
+            jitter: draw_jitter(),
+            leads_since: None,
+        };
+        Ok(Self {
+            group,
+            registers,
+            raft,
+            members,
+            timers: Mutex::new(timers),
+            change: Arc::default(),
+        })
+    }
+
+    pub(super) async fn stop(&self) {
+        let _it_may_have_failed = self.raft.shutdown().await;
+    }
+
+    /// Returns why the instance has stopped, as after an error of the disk.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.raft
+            .metrics()
+            .borrow()
+            .running_state
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+    }
+
+    fn voters(&self) -> VoterSets {
+        voter_sets(&self.raft.metrics().borrow().membership_config)
+    }
+
+    /// Sends a heartbeat or starts an election if one is due.
+    pub(super) async fn tick(&self) {
+        let (state, has_leader) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.state, metrics.current_leader.is_some())
+        };
+        let links = self
+            .members
+            .peers()
+            .map(|it| it.connected())
+            .unwrap_or_default();
+        let voters = self.voters();
+        let mut reachable = Vec::from_iter(links.iter().map(|it| it.0));
+        reachable.push(self.members.id());
+        let slowest = links
+            .iter()
+            .filter(|it| voters.all().contains(&it.0))
+            .map(|it| it.1)
+            .max();
+        let round_trips = 3 * slowest
+            .unwrap_or_default()
+            .min(Duration::from_millis(MESSAGE_MS));
+        let (silence, jitter) = {
+            let timers = lock(&self.timers);
+            (timers.active_at.elapsed(), timers.jitter)
+        };
+        let patience = if has_leader {
+            LEADER_SILENCE
+        } else {
+            ELECTION_PAUSE + round_trips
+        };
+        let may_stand = state != ServerState::Learner && voters.is_majority(&reachable);
+        let _a_failure_shows_in_the_metrics = match state {
+            ServerState::Leader if silence >= HEARTBEAT_INTERVAL => {
+                self.leads_for();
+                self.raft.trigger().heartbeat().await
+            }
+            ServerState::Leader => return,
+            _ if may_stand && silence >= patience + jitter => self.raft.trigger().elect().await,
+            _ => return,
+        };
+        self.note_activity();
+    }
+
+    fn note_activity(&self) {
+        let mut timers = lock(&self.timers);
+        (timers.active_at, timers.jitter) = (Instant::now(), draw_jitter());
+    }
+
+    /// Returns a time for which this voter has led in its current term.
+    fn leads_for(&self) -> Duration {
+        let (term, mut timers) = (
+            self.raft.metrics().borrow().current_term,
+            lock(&self.timers),
+        );
+        timers.leads_since.take_if(|it| it.0 != term);
+        timers
+            .leads_since
+            .get_or_insert_with(|| (term, Instant::now()))
+            .1
+            .elapsed()
+    }
+
+    pub(super) async fn receive(&self, message: VoterMessage) -> Result<VoterAnswer, String> {
+        let answer = match message {
+            VoterMessage::Append(it) => self.raft.append_entries(it).await.map(VoterAnswer::Append),
+            VoterMessage::Vote(it) => self.raft.vote(it).await.map(VoterAnswer::Vote),
+            VoterMessage::Snapshot(it) => match self.raft.install_snapshot(it).await {
+                Err(RaftError::Fatal(fatal)) => Err(RaftError::Fatal(fatal)),
+                Err(RaftError::APIError(error)) => Ok(VoterAnswer::Snapshot(Err(error))),
+                Ok(answer) => Ok(VoterAnswer::Snapshot(Ok(answer))),
+            },
+        };
+        match &answer {
+            Ok(VoterAnswer::Append(AppendEntriesResponse::HigherVote(_))) | Err(_) => {}
+            Ok(VoterAnswer::Vote(it)) if !it.vote_granted => {}
+            Ok(_) => self.note_activity(),
+        }
+        answer.map_err(|it| it.to_string())
+    }
+
+    /// Serves a call if this voter leads a majority.
+    pub(super) async fn lead(&self, call: GroupCall) -> GroupAnswer {
+        match timeout(Duration::from_millis(MESSAGE_MS), self.serve(call)).await {
+            Ok(Some(reply)) => GroupAnswer::Served(reply, self.voters()),
+            _ => {
+                let leader = self
+                    .raft
+                    .metrics()
+                    .borrow()
+                    .current_leader
+                    .map(|it| NodeId(it.0));
+                GroupAnswer::Elsewhere(leader.filter(|it| *it != self.members.id()))
+            }
+        }
+    }
+
+    async fn serve(&self, call: GroupCall) -> Option<GroupReply> {
+        if let GroupCall::Write(command) = call {
+            return Some(GroupReply::Written(
+                self.raft.client_write(command).await.ok()?.data,
+            ));
+        }
+        self.raft.ensure_linearizable().await.ok()?;
+        if let GroupCall::SetVoters(voters) = call {
+            return Some(self.begin_change(&voters));
+        }
+        let age_max = self.leads_for() + (LEASE_TIME - RENEWAL_GRACE);
+        let applied = lock(&self.registers.applied);
+        let registers = &applied.registers;
+        Some(match call {
+            GroupCall::Write(_) | GroupCall::SetVoters(_) => return None,
+            GroupCall::Read(leases) => {
+                let read = |it| {
+                    Some((
+                        registers.state(it)?.clone(),
+                        applied.age_of(it).min(age_max),
+                    ))
+                };
+                GroupReply::States(leases.into_iter().map(read).collect())
+            }
+            GroupCall::FindAnswer(lease, key) => {
+                GroupReply::Answer(registers.answer(lease, key).cloned())
+            }
+            GroupCall::ListPathLocks(leases) => {
+                let list = |lease| {
+                    registers
+                        .path_locks(lease)
+                        .map(move |(id, it)| (lease, *id, it.clone()))
+                };
+                GroupReply::PathLocks(leases.into_iter().flat_map(list).collect())
+            }
+        })
+    }
+
+    /// Starts a change of the voters, unless one is running or has just failed.
+    fn begin_change(&self, voters: &[NodeId]) -> GroupReply {
+        let Ok(mut failure) = self.change.clone().try_lock_owned() else {
+            return GroupReply::Changing(None);
+        };
+        let earlier = failure.take();
+        // The leader has confirmed its log, but the last entry there need not be committed.
+        if self.voters().0 == [voters] && lock(&self.registers.applied).voters() == self.voters() {
+            return GroupReply::Changed;
+        } else if earlier.is_some() {
+            return GroupReply::Changing(earlier);
+        }
+        let (raft, voters) = (
+            self.raft.clone(),
+            BTreeSet::from_iter(voters.iter().map(|it| VoterId(it.0))),
+        );
+        let change = async move {
+            for voter in &voters {
+                raft.add_learner(*voter, EmptyNode {}, true).await?;
+            }
+            raft.change_membership(voters, false).await.map(drop)
+        };
+        tokio::spawn(async move {
+            *failure = match timeout(JOIN_TIMEOUT, change).await {
+                // The caller asks the next leader.
+                Ok(Err(error)) if error.forward_to_leader().is_none() => Some(error.to_string()),
+                Ok(_) => None,
+                Err(_) => Some("the new voters do not answer".to_owned()),
+            };
+        });
+        GroupReply::Changing(None)
+    }
+}
+
+fn draw_jitter() -> Duration {
+    Duration::from_millis(getrandom::u64().unwrap_or(0) % 1000)
+}
+
+/// The way to one other voter.
+#[derive(Clone)]
+struct VoterLink {
+    members: Arc<MemberService>,
+    group: u64,
+    peer: NodeId,
+}
+
+type LinkError<E = openraft::error::Infallible> =
+    RPCError<VoterId, EmptyNode, RaftError<VoterId, E>>;
+
+fn unreachable<E: std::error::Error>(error: Option<RequestError>) -> LinkError<E> {
+    RPCError::Unreachable(Unreachable::new(&error.unwrap_or(RequestError::Malformed)))
+}
+
+impl VoterLink {
+    async fn send(&self, message: VoterMessage) -> Result<VoterAnswer, RequestError> {
+        self.members
+            .call(self.peer, &VoterRequest(self.group, message))
+            .await
+    }
+}
+
+impl RaftNetworkFactory<LogTypes> for VoterLink {
+    type Network = Self;
+
+    async fn new_client(&mut self, target: VoterId, _: &EmptyNode) -> Self {
+        Self {
+            peer: NodeId(target.0),
+            ..self.clone()
+        }
+    }
+}
+
+impl RaftNetwork<LogTypes> for VoterLink {
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<LogTypes>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<VoterId>, LinkError> {
+        match self.send(VoterMessage::Append(request)).await {
+            Ok(VoterAnswer::Append(answer)) => Ok(answer),
+            other => Err(unreachable(other.err())),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<VoterId>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<VoterId>, LinkError> {
+        match self.send(VoterMessage::Vote(request)).await {
+            Ok(VoterAnswer::Vote(answer)) => Ok(answer),
+            other => Err(unreachable(other.err())),
+        }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        request: InstallSnapshotRequest<LogTypes>,
+        _: RPCOption,
+    ) -> Result<InstallSnapshotResponse<VoterId>, LinkError<InstallSnapshotError>> {
+        let refused = |it| RemoteError::new(VoterId(self.peer.0), RaftError::APIError(it)).into();
+        match self.send(VoterMessage::Snapshot(request)).await {
+            Ok(VoterAnswer::Snapshot(answer)) => answer.map_err(refused),
+            other => Err(unreachable(other.err())),
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(Duration::from_millis(200)))
+    }
+}

@@ -1,0 +1,216 @@
+//! The worker's side of ordered directories: commits for clients, and the end of a proposal.
+//!
+//! Invariant: a client's commit changes an ordered directory only as a proposal under its lease.
+//! Threads: the volume's.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::proposal::{ProposingStorage, ViewPair};
+use super::{CommitMode, scope};
+use crate::base::clock;
+use crate::base::id::{LeaseId, Oid};
+use crate::base::stamp::Stamp;
+use crate::storage::git::objects::{LayeredStore, MemoryStore};
+use crate::volume::VolumeResult;
+use crate::volume::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
+use crate::volume::error::VolumeError;
+use crate::volume::reconcile::ChangeOrigin;
+use crate::volume::view::View;
+use crate::volume::worker::VolumeWorker;
+
+impl CommitMode {
+    /// Returns the leases that a commit in this mode needs.
+    #[must_use]
+    pub fn leases(&self) -> BTreeSet<LeaseId> {
+        match self {
+            Self::Unchecked | Self::Ordinary => BTreeSet::new(),
+            Self::Within(lease) => BTreeSet::from([*lease]),
+            Self::Across(leases) => leases.clone(),
+        }
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Runs a job whose commits go where `mode` says.
+    pub(in crate::volume) fn in_mode<T>(
+        &mut self,
+        mode: CommitMode,
+        job: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.mode = mode;
+        let output = job(self);
+        self.mode = CommitMode::default();
+        output
+    }
+
+    pub(in crate::volume) fn is_proposing(&self) -> bool {
+        matches!(self.mode, CommitMode::Within(_) | CommitMode::Across(_))
+    }
+
+    /// Returns the view on which the running job's next commit builds.
+    pub(in crate::volume) fn base_view(&self) -> View {
+        let table = self.volume.lock();
+        match (&self.mode, &table.ordered.proposal) {
+            (CommitMode::Across(_), Some(proposal)) => proposal.tip.clone(),
+            (CommitMode::Within(_), _) => table.view.clone(),
+            _ => table.shared_view().clone(),
+        }
+    }
+
+    /// Consumes the stamp for the running job's next commit. Also returns the number of allocated file ids.
+    pub(in crate::volume) fn take_stamp(&self, base: &View) -> (Stamp, u64) {
+        let (counters, now) = (&mut self.volume.lock().counters, clock::now_ms());
+        if !self.is_proposing() {
+            return counters.take_stamp(&base.heads, now);
+        }
+        counters.observe_heads(&base.heads);
+        let stamp = counters.peek_ordered_stamp(now);
+        counters.consume_stamp(stamp);
+        (stamp, counters.births)
+    }
+
+    /// Refuses a client's commit that breaks the rules of ordered directories.
+    pub(in crate::volume) fn check_order(
+        &self,
+        base: &View,
+        stage: &MemoryStore,
+        new: &PreparedCommit,
+    ) -> VolumeResult<()> {
+        if self.mode == CommitMode::Unchecked {
+            return Ok(());
+        }
+        let (src, directories) = (
+            self.volume.store.source_of(stage),
+            self.volume.ordered().directories(),
+        );
+        let effects = scope::compare(src, [&base.state, &new.state], &directories)?;
+        if let Some(path) = effects.displaced {
+            return Err(VolumeError::BreaksOrder(format!(
+                "/{path} is an ordered directory, which cannot be moved or deleted; first run: cellfs order --off DIR"
+            )));
+        }
+        if !effects.leases.is_subset(&self.mode.leases()) {
+            return Err(VolumeError::NeedsLeases(effects.leases));
+        }
+        if effects.has_conflict {
+            let why = "a file in an ordered directory has changed meanwhile; get its current version first";
+            return Err(VolumeError::BreaksOrder(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Adds a client's commit to the proposal.
+    pub(in crate::volume) fn propose(
+        &mut self,
+        base: &View,
+        stage: &MemoryStore,
+        new: PreparedCommit,
+    ) -> VolumeResult<()> {
+        let (volume, leases) = (self.volume, self.mode.leases());
+        let table = volume.lock();
+        if (table.ordered.proposal.as_ref()).is_some_and(|it| !base.contains(&it.tip.head_dots())) {
+            return Err(VolumeError::Busy(
+                "an earlier change of an ordered directory waits for the voters",
+            ));
+        }
+        let terms = table.next_terms(&leases, matches!(self.mode, CommitMode::Across(_)));
+        drop(table);
+        let context = volume.store.commit_context();
+        let disk = &ProposingStorage {
+            disk: context.disk,
+            terms: &terms,
+        };
+        let context = CommitContext { disk, ..context };
+        let new = chain::make_durable(&context, base, stage, new, JournalCoverage::default())?;
+        let (mut table, mut stale) = (volume.lock(), Vec::new());
+        let before = table.extend_proposal(new, (terms.clone(), leases));
+        let after = table.view.clone();
+        let shown = volume.reconcile_views(
+            &mut table,
+            (&before, &after),
+            ChangeOrigin::Elsewhere,
+            &mut stale,
+        );
+        drop(table);
+        volume.invalidate_mounts(None, stale);
+        shown
+    }
+
+    /// Returns a new shared view together with what the folders are to show.
+    pub(in crate::volume) fn pair_views(&self, shared: &View) -> ViewPair {
+        let proposal = self.volume.lock().ordered.proposal.clone();
+        let shown = proposal.map(|it| it.shown_view(&self.volume.store.commit_context(), shared));
+        // The shared view must move in any case, because its commit is durable.
+        let shown = shown.unwrap_or_else(|| Ok(shared.clone())).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot merge the changes of an ordered directory with the others");
+            self.volume.lock().view.clone()
+        });
+        ViewPair {
+            shared: shared.clone(),
+            shown,
+        }
+    }
+
+    /// Sets the proposal aside if the next shared view has another node's change of the same directory.
+    /// The keeper would find out a moment later, but the folders must not show the two merged.
+    pub(in crate::volume) fn set_aside_if_replaced(&mut self, shared: &View) {
+        let volume = self.volume;
+        let Some(proposal) = volume.lock().ordered.proposal.clone() else {
+            return;
+        };
+        if shared.contains(&proposal.tip.head_dots()) || proposal.tip.contains(&shared.head_dots())
+        {
+            return;
+        }
+        let mut check = || {
+            let context = volume.store.commit_context();
+            let (old, new) = (
+                proposal.join(&context, &proposal.shared)?,
+                proposal.join(&context, shared)?,
+            );
+            let both = LayeredStore::new(Arc::clone(&old.stage) as _, Arc::clone(&new.stage) as _);
+            let (src, directories) = (
+                volume.store.source_of(&both),
+                volume.ordered().directories(),
+            );
+            let changed = scope::compare(src, [&old.state, &new.state], &directories)?.leases;
+            let lost = changed.intersection(&proposal.leases()).next().copied();
+            lost.map_or(Ok(()), |lease| self.set_aside(lease))
+        };
+        if let Err(error) = check() {
+            tracing::warn!(%error, "cannot set the changes of an ordered directory aside yet");
+        }
+    }
+
+    /// Admits heads. If they include proposed commits, tells the peers and those who wait for the voters.
+    pub(in crate::volume) fn admit_and_announce(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+        let volume = self.volume;
+        let proposal = volume
+            .lock()
+            .ordered
+            .proposal
+            .as_ref()
+            .map(|it| it.commits.clone());
+        let admitted = self.admit_heads(ids);
+        let Some(mut commits) = proposal else {
+            return admitted;
+        };
+        let shared = volume.view();
+        commits.retain(|it| shared.contains(&[it.head.stamp.dot()]));
+        let is_single = commits.len() == 1;
+        if let Some(last) = commits.pop() {
+            if shared.heads.iter().any(|it| it.id == last.head.id) {
+                volume.listener.accepted(
+                    volume.name(),
+                    &last.head,
+                    last.pack.filter(|_| is_single),
+                );
+            }
+            volume
+                .leases
+                .retain_proposed(|dot| !shared.contains(&[*dot]));
+        }
+        admitted
+    }
+}

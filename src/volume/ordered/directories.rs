@@ -1,0 +1,145 @@
+//! Begins and ends the ordering of directories in the inode table.
+//!
+//! Invariant: an inode changes its lease only while all its changes are committed, so no change is
+//! torn between the two branches. Threads: the volume's.
+
+use std::collections::BTreeSet;
+
+use super::scope::{LeaseResolver, directory_ids};
+use crate::base::id::LeaseId;
+use crate::base::path::VolumePath;
+use crate::model::lease::OrderedDirectory;
+use crate::model::merge::intent::IntentContext;
+use crate::model::record::model::FileKind;
+use crate::volume::error::VolumeError;
+use crate::volume::inode::InodeNumber;
+use crate::volume::inode_table::{CacheInvalidation, InodeTable};
+use crate::volume::worker::VolumeWorker;
+use crate::volume::writer::CommitWriter;
+use crate::volume::{Volume, VolumeResult};
+
+/// How often the worker commits before it gives up on a program that keeps writing.
+const COMMITS_MAX: usize = 4;
+
+/// Lists the inodes whose lease differs under `directories`.
+fn list_reassigned(
+    table: &InodeTable,
+    directories: &[OrderedDirectory],
+) -> Vec<(InodeNumber, Option<LeaseId>)> {
+    let reassign = |ino, old: Option<LeaseId>| {
+        let new = match table.path_in_folder(ino) {
+            Some(path) => directories
+                .iter()
+                .find(|it| path.starts_with(&it.path))
+                .map(|it| it.lease),
+            None => old.filter(|old| directories.iter().any(|it| it.lease == *old)),
+        };
+        (new != old).then_some((ino, new))
+    };
+    table
+        .inodes
+        .values()
+        .filter_map(|it| reassign(it.ino, it.lease))
+        .collect()
+}
+
+impl VolumeWorker<'_> {
+    /// Makes exactly `directories` ordered. Unaccepted changes of the others are set aside.
+    pub(super) fn set_directories(
+        &mut self,
+        directories: Vec<OrderedDirectory>,
+    ) -> VolumeResult<()> {
+        let (volume, leases) = (
+            self.volume,
+            Vec::from_iter(directories.iter().map(|it| it.lease)),
+        );
+        for _ in 0..COMMITS_MAX {
+            let mut table = volume.lock();
+            let mut unaccepted = table.uncommitted_leases();
+            unaccepted.extend(table.ordered.proposal.iter().flat_map(|it| it.leases()));
+            if let Some(ended) = unaccepted.into_iter().find(|it| !leases.contains(it)) {
+                drop(table);
+                self.set_aside(ended)?;
+                continue;
+            }
+            let reassigned = list_reassigned(&table, &directories);
+            let is_busy =
+                |ino| table.is_being_written(ino) || table.write_passthrough.contains(&ino);
+            if reassigned.iter().any(|it| is_busy(it.0)) {
+                drop(table);
+                self.commit(true)?;
+                continue;
+            }
+            let mut stale = Vec::new();
+            for (ino, lease) in reassigned {
+                let inode = table.inode_mut(ino)?;
+                inode.lease = lease;
+                // The kernel has cached these for good, and must now ask every time.
+                let names = inode.children.keys().cloned();
+                stale.extend(names.map(|name| CacheInvalidation::Entry { dir: ino, name }));
+                stale.push(CacheInvalidation::Content { ino });
+            }
+            for old in table.ordered.directories.clone() {
+                if !leases.contains(&old.lease) {
+                    table.revoke(
+                        |table, inode| table.locks.is_under(inode.ino, old.lease),
+                        &mut stale,
+                    );
+                }
+            }
+            table.ordered.directories = directories;
+            table.ordered.board.set_leases(&leases);
+            drop(table);
+            volume.invalidate_mounts(None, stale);
+            return Ok(());
+        }
+        Err(VolumeError::Busy(
+            "a program keeps writing in the directory",
+        ))
+    }
+}
+
+/// Returns why a directory cannot become ordered on this node now, if there is a reason.
+pub(super) fn find_obstacle(volume: &Volume, path: &VolumePath) -> VolumeResult<Option<String>> {
+    let table = volume.lock();
+    let open = table
+        .inodes
+        .values()
+        .filter(|it| it.opens > 0 || it.is_write_passthrough());
+    let inside = open
+        .filter_map(|it| table.path_in_folder(it.ino))
+        .find(|it| it.starts_with(path));
+    if let Some(file) = inside {
+        return Ok(Some(format!("a program has /{file} open")));
+    }
+    let view = table.view.clone();
+    drop(table);
+    let at = IntentContext {
+        src: volume.source(&view),
+        state: &view.state,
+    };
+    let lease = LeaseId(std::num::NonZeroU64::MIN);
+    let mut resolver = LeaseResolver::new(
+        at,
+        &[OrderedDirectory {
+            lease,
+            path: path.clone(),
+        }],
+    )?;
+    let mut stack = vec![(path.clone(), directory_ids(at, path)?)];
+    while let Some((above, dirs)) = stack.pop() {
+        for entry in at.list(&dirs)? {
+            let path = above.join(&entry.name);
+            if entry.kind == FileKind::Dir {
+                stack.push((path, entry.dirs));
+            } else if let Some(record) = at.record(entry.id())?.filter(|_| entry.has_other_names())
+                && BTreeSet::from_iter(resolver.leases_of(&record)?).len() > 1
+            {
+                return Ok(Some(format!(
+                    "/{path} has a hard link outside the directory"
+                )));
+            }
+        }
+    }
+    Ok(None)
+}

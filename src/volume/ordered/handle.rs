@@ -1,0 +1,386 @@
+//! What the rest of the node does with the ordered directories of a volume.
+//!
+//! Threads: any that may block, but not the volume's.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::board::{BoardReservation, LeaseBoard, LeaseGuard};
+use super::directories::find_obstacle;
+use super::scope::directory_ids;
+use crate::base::id::{LeaseId, NodeId, Oid};
+use crate::base::path::VolumePath;
+use crate::base::stamp::Dot;
+use crate::base::sync::{lock, write_lock};
+use crate::model::lease::registers::StoredAnswer;
+use crate::model::lease::{LeaseRefusal, OrderedDirectory, OrderedHead};
+use crate::model::merge::intent::IntentContext;
+use crate::model::record::model::FileKind;
+use crate::volume::commit::CommitScope;
+use crate::volume::error::VolumeError;
+use crate::volume::view::HeadInfo;
+use crate::volume::worker::VolumeWorker;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long a change waits while programs on another node hold locks.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// More bytes of objects are fetched by the voters instead of being sent along.
+const SENT_BYTES_MAX: usize = 512 << 10;
+
+/// On which branch a client's commit goes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum CommitMode {
+    /// The node's own housekeeping, which no lease holds up.
+    #[default]
+    Unchecked,
+    /// The commit fails if it changes an ordered directory.
+    Ordinary,
+    /// The commit changes one ordered directory and nothing else. Further commits can build on it.
+    Within(LeaseId),
+    /// The commit may change these directories and other paths, so nothing may build on it until the
+    /// voters have accepted it.
+    Across(BTreeSet<LeaseId>),
+}
+
+/// The leases of one client operation.
+#[derive(Debug)]
+pub struct OrderedAccess {
+    /// The mode for the operation's commit.
+    pub mode: CommitMode,
+    /// The count to pass to [`LeaseBoard::await_voters`].
+    pub withdrawals: u64,
+    _guards: Vec<LeaseGuard>,
+    _reservation: Option<BoardReservation>,
+}
+
+/// What the voters are to accept next.
+#[derive(Debug, Default)]
+pub struct ProposalSnapshot {
+    /// The leases under which the commits and answers were made.
+    pub leases: BTreeSet<LeaseId>,
+    /// The last commit.
+    pub head: Option<OrderedHead>,
+    /// Each commit with its objects, unless those are too many.
+    pub packs: Vec<(OrderedHead, Vec<u8>)>,
+    /// The shared commits on which the proposal builds.
+    pub base: Vec<Dot>,
+    /// The manifests of the large files that the proposal writes.
+    pub large: Vec<Oid>,
+    /// How often changes had been set aside before the snapshot.
+    pub withdrawals: u64,
+    /// The answers to the requests in the commits.
+    pub answers: Vec<StoredAnswer>,
+}
+
+impl From<&HeadInfo> for OrderedHead {
+    fn from(head: &HeadInfo) -> Self {
+        Self {
+            node: head.node,
+            dot: head.stamp.dot(),
+            id: head.id,
+        }
+    }
+}
+
+/// The ordered directories of a volume.
+#[derive(Clone, Copy, Debug)]
+pub struct OrderedVolume<'a>(pub(in crate::volume) &'a Volume);
+
+impl<'a> OrderedVolume<'a> {
+    /// Returns the board of the leases.
+    #[must_use]
+    pub fn board(self) -> &'a Arc<LeaseBoard> {
+        &self.0.leases
+    }
+
+    /// Lists the ordered directories.
+    #[must_use]
+    pub fn directories(self) -> Vec<OrderedDirectory> {
+        match self.board().is_in_use() {
+            true => self.0.lock().ordered.directories.clone(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Lists the directories whose large files this node keeps because it votes.
+    #[must_use]
+    pub fn voted_paths(self) -> Vec<VolumePath> {
+        match self
+            .board()
+            .is_voter
+            .load(std::sync::atomic::Ordering::SeqCst)
+        {
+            true => self.directories().into_iter().map(|it| it.path).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Makes exactly `directories` ordered.
+    ///
+    /// # Errors
+    /// Fails if changes in an affected directory cannot be committed.
+    pub fn set_directories(self, directories: Vec<OrderedDirectory>) -> VolumeResult<()> {
+        let table = self.0.lock();
+        let is_listed = |lease| directories.iter().any(|it| it.lease == lease);
+        let mut proposed = table.ordered.proposal.iter().flat_map(|it| it.leases());
+        if table.ordered.directories == directories && proposed.all(is_listed) {
+            return Ok(());
+        }
+        drop(proposed);
+        drop(table);
+        self.0
+            .run_on_worker(|worker| worker.set_directories(directories))?
+    }
+
+    /// Returns why a directory cannot become ordered on this node now, if there is a reason.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn find_obstacle(self, path: &VolumePath) -> VolumeResult<Option<String>> {
+        self.0.await_closes();
+        find_obstacle(self.0, path)
+    }
+
+    /// Returns whether the view has a directory at a path.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn has_directory(self, path: &VolumePath) -> VolumeResult<bool> {
+        let view = self.0.view();
+        let at = IntentContext {
+            src: self.0.source(&view),
+            state: &view.state,
+        };
+        Ok(!directory_ids(at, path)?.is_empty())
+    }
+
+    /// Returns the leases of the directories that contain `path` or lie below it.
+    #[must_use]
+    pub fn leases_around(self, path: &VolumePath) -> BTreeSet<LeaseId> {
+        let all = self.directories().into_iter();
+        let related = all.filter(|it| it.path.starts_with(path) || path.starts_with(&it.path));
+        related.map(|it| it.lease).collect()
+    }
+
+    /// Returns whether a directory has changes that the voters have not accepted.
+    #[must_use]
+    pub fn has_changes(self, lease: LeaseId) -> bool {
+        let table = self.0.lock();
+        (table.committing.iter()).any(|it| table.lease_of(*it).ok() == Some(Some(lease)))
+            || table.uncommitted_leases().contains(&lease)
+            || (table.ordered.proposal.as_ref()).is_some_and(|it| it.leases().contains(&lease))
+    }
+
+    /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not
+    /// accept those, because a repetition would be applied again.
+    #[must_use]
+    pub fn has_lost_answers(self) -> bool {
+        let table = self.0.lock();
+        (table.ordered.proposal.as_ref())
+            .is_some_and(|it| it.is_inherited && it.record.terms.needs_answers)
+    }
+
+    /// Commits the changes in ordered directories, and waits until the voters have accepted them.
+    /// Without `with_open_files`, a file that is still being written stays out, unless a name depends on it.
+    ///
+    /// # Errors
+    /// See [`LeaseBoard::await_voters`]. Also fails if the commit does.
+    pub fn flush(self, withdrawals: u64, with_open_files: bool) -> VolumeResult<()> {
+        let is_committed = {
+            let table = self.0.lock();
+            table.uncommitted_leases().is_empty() && !table.is_committing_ordered()
+        };
+        if !is_committed {
+            self.0.run_on_worker(move |worker| {
+                if !with_open_files {
+                    worker.commit_ordered(CommitScope::Closed)?;
+                    if worker
+                        .volume
+                        .lock()
+                        .pending
+                        .iter()
+                        .all(|it| it.lease.is_none())
+                    {
+                        return Ok(());
+                    }
+                }
+                worker.commit_ordered(CommitScope::All)
+            })??;
+        }
+        self.board().await_voters(withdrawals)
+    }
+
+    /// Waits for the leases that `mode` needs.
+    ///
+    /// # Errors
+    /// Fails if a lease cannot be had.
+    pub fn enter(self, mode: CommitMode, patience: Duration) -> VolumeResult<OrderedAccess> {
+        let (board, deadline) = (self.board(), std::time::Instant::now() + patience);
+        let leases = mode.leases();
+        loop {
+            // All nodes take leases in the same order, so none waits for another in a circle.
+            let guards = leases.iter().map(|it| board.enter(*it, patience));
+            let (mut reservation, guards) = (None, guards.collect::<VolumeResult<Vec<_>>>()?);
+            let withdrawals = board.withdrawal_count();
+            if matches!(mode, CommitMode::Across(_)) {
+                reservation = board.reserve(u32::try_from(guards.len()).unwrap_or(u32::MAX));
+                match reservation {
+                    Some(_) => self.flush(withdrawals, true).map_err(refuse_unchanged)?,
+                    None if std::time::Instant::now() < deadline => continue,
+                    None => return Err(LeaseRefusal::InUse("this node".to_owned()).into()),
+                }
+            }
+            return Ok(OrderedAccess {
+                mode,
+                withdrawals,
+                _guards: guards,
+                _reservation: reservation,
+            });
+        }
+    }
+
+    /// Runs a job that commits, with the leases of the directories that the commit may change.
+    pub(in crate::volume) fn commit_with<T: Send + 'static>(
+        self,
+        leases: BTreeSet<LeaseId>,
+        job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Send + 'static,
+    ) -> VolumeResult<T> {
+        if leases.is_empty() {
+            return self
+                .0
+                .run_on_worker(|worker| worker.in_mode(CommitMode::Ordinary, job))?;
+        }
+        let access = self.enter(CommitMode::Across(leases), PATIENCE)?;
+        let mode = access.mode.clone();
+        let output = self.0.run_on_worker(|worker| worker.in_mode(mode, job))??;
+        self.board().await_voters(access.withdrawals)?;
+        Ok(output)
+    }
+
+    /// Like [`Self::commit_with`], for a job that tells only by trying which directories it changes.
+    pub(in crate::volume) fn commit_anywhere<T: Send + 'static>(
+        self,
+        job: impl FnOnce(&mut VolumeWorker<'_>) -> VolumeResult<T> + Clone + Send + 'static,
+    ) -> VolumeResult<T> {
+        let mut leases = BTreeSet::new();
+        loop {
+            match self.commit_with(leases.clone(), job.clone()) {
+                Err(VolumeError::NeedsLeases(more)) if !more.is_subset(&leases) => {
+                    leases.extend(more);
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Returns what waits for the voters, if anything does.
+    ///
+    /// # Errors
+    /// Fails if the proposal cannot be read.
+    pub fn snapshot(self) -> VolumeResult<Option<ProposalSnapshot>> {
+        let withdrawals = self.board().withdrawal_count();
+        let (proposal, answers) = {
+            let _no_request_is_halfway = write_lock(&self.board().answering);
+            (
+                self.0.lock().ordered.proposal.clone(),
+                self.board().answers(),
+            )
+        };
+        let leases = answers.iter().map(|it| it.lease).collect();
+        let mut snapshot = ProposalSnapshot {
+            leases,
+            withdrawals,
+            answers,
+            ..ProposalSnapshot::default()
+        };
+        let Some(proposal) = proposal else {
+            return Ok((!snapshot.answers.is_empty()).then_some(snapshot));
+        };
+        snapshot.leases.extend(proposal.leases());
+        snapshot.head = proposal.tip.heads.first().map(OrderedHead::from);
+        let (shared, tip) = (&proposal.shared, &proposal.tip);
+        let seen = tip
+            .seen()
+            .into_iter()
+            .map(|(branch, seq)| Dot { branch, seq });
+        snapshot.base = seen.filter(|it| shared.contains(&[*it])).collect();
+        let packs = proposal
+            .commits
+            .iter()
+            .map(|it| Some(((&it.head).into(), it.pack.clone()?)));
+        let packs: Vec<(OrderedHead, Vec<u8>)> = packs.collect::<Option<_>>().unwrap_or_default();
+        if packs.iter().map(|it| it.1.len()).sum::<usize>() <= SENT_BYTES_MAX {
+            snapshot.packs = packs;
+        }
+        self.0
+            .store
+            .visit_changed_records(Some(shared), tip, |_, _, record| {
+                let versions = record.iter().flat_map(|it| &it.content);
+                let new = versions
+                    .filter(|it| it.kind == FileKind::Large && !shared.contains(&[it.stamp.dot()]));
+                snapshot.large.extend(new.map(|it| it.blob));
+            })?;
+        Ok(Some(snapshot))
+    }
+
+    /// Returns whether commits or answers wait for the voters. Does not block.
+    #[must_use]
+    pub fn has_proposal(self) -> bool {
+        self.board().has_proposal()
+    }
+
+    /// Ends the locks and the unaccepted changes under a lease that another node has had.
+    ///
+    /// # Errors
+    /// Fails if the changes cannot be stored. They then stay unaccepted.
+    pub fn set_aside(self, lease: LeaseId) -> VolumeResult<()> {
+        self.0
+            .run_on_worker(move |worker| worker.set_aside(lease))?
+    }
+
+    /// Lists the processes whose locks have stopped counting.
+    #[must_use]
+    pub fn list_lost_lockers(self) -> BTreeSet<u32> {
+        let table = self.0.lock();
+        let lost = table.locks.all().filter(|it| table.locks.are_lost(it.0));
+        lost.map(|it| it.1.pid).collect()
+    }
+
+    /// Keeps the objects of another node's proposal through prunes, until that node proposes again.
+    pub fn keep_proposal(self, node: NodeId, head: Oid) {
+        lock(&self.0.proposals_of_others).insert(node, head);
+    }
+
+    /// Lists the proposed commits that the repository must keep.
+    pub(in crate::volume) fn proposed_heads(self) -> Vec<Oid> {
+        let own = self
+            .0
+            .lock()
+            .ordered
+            .proposal
+            .as_ref()
+            .map(|it| it.record.head.head);
+        lock(&self.0.proposals_of_others)
+            .values()
+            .copied()
+            .chain(own)
+            .collect()
+    }
+
+    /// Returns whether a commit is part of this node's proposal.
+    #[must_use]
+    pub fn is_proposed(self, id: &Oid) -> bool {
+        let table = self.0.lock();
+        let mut commits = table.ordered.proposal.iter().flat_map(|it| &it.commits);
+        commits.any(|it| it.head.id == *id)
+    }
+}
+
+/// Words a failure to get earlier changes accepted, for a client that has not changed anything yet.
+fn refuse_unchanged(error: VolumeError) -> VolumeError {
+    match error {
+        VolumeError::Lease(LeaseRefusal::Unconfirmed(why)) => LeaseRefusal::Unavailable(why).into(),
+        other => other,
+    }
+}

@@ -1,0 +1,187 @@
+//! Sets the unaccepted changes of a replaced holder aside, as plain files in the state directory.
+//!
+//! Invariant: the files are durable before the journal withdraws the proposal, and no view contains
+//! the proposal afterwards. Threads: the volume's; any may list.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use super::proposal::PendingProposal;
+use crate::base::id::LeaseId;
+use crate::base::path::VolumePath;
+use crate::base::{calendar, clock, durable};
+use crate::model::merge::databases;
+use crate::model::merge::intent::IntentContext;
+use crate::model::record::model::FileKind;
+use crate::storage::git::objects::{ObjectKind, ObjectStore};
+use crate::storage::journal::JournalEntry;
+use crate::volume::commit::CommitScope;
+use crate::volume::error::if_present;
+use crate::volume::inode::VolumeInode;
+use crate::volume::inode_table::{CacheInvalidation, InodeTable};
+use crate::volume::reconcile::ChangeOrigin;
+use crate::volume::worker::VolumeWorker;
+use crate::volume::{Volume, VolumeResult};
+
+const DIRECTORY: &str = "set-aside";
+/// Lists the changed paths, beside the directory `files`.
+const LIST_FILE: &str = "changes.txt";
+const UNFINISHED: &str = ".unfinished";
+
+/// Lists the directories with changes that were set aside, oldest first.
+#[must_use]
+pub fn list(volume_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(volume_dir.join(DIRECTORY))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let finished = entries.filter(|it| it.file_name() != UNFINISHED);
+    Vec::from_iter(BTreeSet::from_iter(finished.map(|it| it.path())))
+}
+
+/// Writes the files that a proposal has changed. Returns their directory, if there are changes.
+fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<PathBuf>> {
+    let view = proposal.join(&volume.store.commit_context(), &proposal.shared)?;
+    let (changes, is_complete) = volume.changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
+    if changes.is_empty() {
+        return Ok(None);
+    }
+    let parent = volume.dir().join(DIRECTORY);
+    let unfinished = parent.join(UNFINISHED);
+    if_present(fs::remove_dir_all(&unfinished))?;
+    durable::create_dirs_with_mode(&unfinished, 0o700)?;
+    let at = IntentContext {
+        src: volume.source(&view),
+        state: &view.state,
+    };
+    let (mut text, mut paths) = (String::new(), BTreeSet::new());
+    for change in &changes {
+        let _infallible = writeln!(text, "{} {}", change.change, change.path.for_shell());
+        paths.insert(change.path.clone());
+        // A database is of no use without its journal, nor the journal without the database.
+        let mut names = change.path.names();
+        let related = names.pop().map(|name| databases::related_names(&name));
+        paths.extend(
+            related
+                .iter()
+                .flatten()
+                .map(|name| VolumePath::from_names(&names).join(name)),
+        );
+    }
+    if !is_complete {
+        text.push_str("further changes are not listed\n");
+    }
+    for path in paths {
+        let entry = at.lookup_path(&path.names())?;
+        let Some(entry) = entry.filter(|it| it.kind.posix_kind() == FileKind::File) else {
+            continue;
+        };
+        // Content that this node lacks was only moved or copied, and the worker must not fetch.
+        if entry.kind == FileKind::Large && !volume.missing_chunks(&entry.blob, 1)?.is_empty() {
+            continue;
+        }
+        let to = unfinished
+            .join("files")
+            .join(std::ffi::OsStr::from_bytes(path.as_bytes()));
+        let dir = to.parent().unwrap_or(&unfinished);
+        durable::create_dirs(dir)?;
+        let mut file = File::create(&to)?;
+        match entry.kind {
+            FileKind::Large => drop(volume.fetch_and_copy(&entry.blob, &file)?),
+            _ => file.write_all(&view.stage.get(&entry.blob, ObjectKind::Blob)?)?,
+        }
+        file.sync_all()?;
+        durable::sync_dir(dir)?;
+    }
+    durable::replace(&unfinished.join(LIST_FILE), text.as_bytes(), 0o600)?;
+    let time = calendar::format_utc(clock::now_ns() / 1_000_000_000).replace(' ', "T");
+    let names = (1..).map(|number| parent.join(format!("{}-{number}", time.replace(':', ""))));
+    let done = { names }
+        .find(|it| !it.exists())
+        .ok_or_else(|| io::Error::other("no free name"))?;
+    fs::rename(&unfinished, &done)?;
+    durable::sync_dir(&parent)?;
+    Ok(Some(done))
+}
+
+impl InodeTable {
+    /// Takes the names from the selected open files, and makes their further requests fail.
+    pub(super) fn revoke(
+        &mut self,
+        is_selected: impl Fn(&Self, &VolumeInode) -> bool,
+        stale: &mut Vec<CacheInvalidation>,
+    ) {
+        let selected = self.inodes.values().filter(|it| is_selected(self, it));
+        for ino in Vec::from_iter(selected.map(|it| it.ino)) {
+            let Some(inode) = self.inodes.get_mut(&ino) else {
+                continue;
+            };
+            let names = Vec::from_iter(inode.places().map(|(dir, name)| (dir, name.clone())));
+            (inode.place, inode.other_names) = Default::default();
+            (inode.removed, inode.link_count, inode.dirty) = (true, 0, None);
+            self.dirty.remove(&ino);
+            self.by_id.retain(|_, bound| *bound != ino);
+            self.ordered.revoked.insert(ino);
+            for (dir, name) in names {
+                self.remove_child(dir, &name, ino);
+                stale.push(CacheInvalidation::Entry { dir, name });
+            }
+        }
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Ends the locks and the unaccepted changes under a lease that another node has had. The commits of
+    /// a proposal build on each other, so the changes of the volume's other leases go too.
+    pub(in crate::volume) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
+        let (volume, board) = (self.volume, self.volume.ordered().board());
+        let (proposal, exported, mut table) = loop {
+            self.commit_ordered(CommitScope::All)?;
+            let proposal = volume.lock().ordered.proposal.clone();
+            let Some(proposal) = proposal.filter(|it| it.leases().contains(&lost)) else {
+                board.lose_locks(lost);
+                return Ok(());
+            };
+            // New operations stay out from here on, so only those in progress can repeat the loop.
+            for directory in volume.ordered().directories() {
+                board.update(directory.lease, |it, _| {
+                    it.fence().map(|fence| it.lose(fence))
+                });
+            }
+            proposal
+                .leases()
+                .into_iter()
+                .for_each(|it| board.lose_locks(it));
+            let exported = export(volume, &proposal)?;
+            let journal = volume.journal();
+            journal.sync(journal.append(&JournalEntry::Withdrawn)?)?;
+            let table = volume.lock();
+            if table.uncommitted_leases().is_empty() {
+                break (proposal, exported, table);
+            }
+            drop(table);
+            exported.map_or(Ok(()), fs::remove_dir_all)?;
+        };
+        let (leases, mut stale) = (proposal.leases(), Vec::new());
+        board.withdraw();
+        table.counters.begin_ordered_branch();
+        let is_writer =
+            |it: &VolumeInode| it.writers > 0 && it.lease.is_some_and(|it| leases.contains(&it));
+        table.revoke(|_, inode| is_writer(inode), &mut stale);
+        table.ordered.proposal = None;
+        let before = std::mem::replace(&mut table.view, proposal.shared.clone());
+        let views = (&before, &proposal.shared);
+        let done = volume.reconcile_views(&mut table, views, ChangeOrigin::Elsewhere, &mut stale);
+        drop(table);
+        volume.invalidate_mounts(None, stale);
+        if let Some(path) = exported {
+            tracing::warn!(volume = %volume.name(), path = %path.display(),
+                "another node took an ordered directory; this node's unaccepted changes are set aside");
+        }
+        done
+    }
+}
