@@ -288,3 +288,29 @@ fn local_paths_are_reported_and_never_take_a_journal() {
             .contains("/db/app.lock lies in an ordered directory but is local")
     );
 }
+
+#[needs::fuse]
+#[test]
+fn clients_cannot_replace_a_locked_file() {
+    let lab = TestCluster::new();
+    let node = ordered_cell(&lab, 1).remove(0);
+    node.write("db/file", "old");
+    let revision = node.cell().view.expect("a commit");
+    node.write("db/file", "new");
+    let held = lock(&node.at("db/file"));
+    let put = |path: &str| {
+        send(
+            &node,
+            &format!("/v1/files/cell/db/{path}"),
+            &["-X", "PUT", "-d", "put"],
+        )
+        .0
+    };
+    assert_eq!([put("file"), put("other")], [503, 201]);
+    let restore = ["restore", "--volume", "cell", "db/file", "--at", &revision];
+    assert!(refusal(&node, &restore).contains("in use on this node"));
+    assert_eq!(node.read("db/file"), "new");
+    held.unlock().expect("unlocked");
+    node.cli(&restore);
+    assert_eq!(node.read("db/file"), "old");
+}

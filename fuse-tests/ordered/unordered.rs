@@ -112,3 +112,38 @@ fn a_write_ahead_log_follows_its_database() {
         "kept",
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_write_ahead_log_serves_one_folder_at_a_time() {
+    let lab = TestCluster::new();
+    let (node, second) = (lab.first("n1"), lab.mount_point("second"));
+    node.cli(&["mount", &second.display().to_string()]);
+    let mut session = SqliteSession::open(&node.at("app.db"));
+    assert_eq!(
+        session.ask("pragma journal_mode=wal; create table t(x)"),
+        "wal"
+    );
+    assert_eq!(
+        session.ask("insert into t values(1); select count(*) from t"),
+        "1"
+    );
+    let mut other = std::process::Command::new(crate::harness::tool("sqlite3"));
+    let refused = other
+        .arg(second.join("app.db"))
+        .arg("insert into t values(2)")
+        .output()
+        .expect("it starts");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("lock"),
+        "{refused:?}"
+    );
+    drop(session);
+    assert_eq!(
+        sqlite(
+            &second.join("app.db"),
+            "insert into t values(3); select sum(x) from t"
+        ),
+        "4"
+    );
+}

@@ -9,7 +9,9 @@ use std::collections::{BTreeSet, HashMap};
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
 use super::ordered::board::LeaseGuard;
+use crate::base::id::FileId;
 use crate::base::id::LeaseId;
+use crate::model::merge::databases::SHARED_MEMORY;
 use crate::model::merge::visible::EntryRole;
 use crate::model::record::model::FileKind;
 
@@ -158,10 +160,20 @@ impl InodeTable {
                     .zip(self.inodes.get(other))
                     .is_some_and(|(a, b)| are_versions(a, b))
         };
+        // Each mount maps its own copy of SQLite's shared memory, so only one of them may use it.
+        let is_mapped = inode.is_some_and(|it| it.shown.name.as_bytes().ends_with(SHARED_MEMORY));
         let inodes = std::iter::once(ino).chain(others.into_iter().filter(is_version));
         inodes
             .flat_map(|it| self.locks.on(it))
-            .filter(|it| it.excludes(request))
+            .filter(move |it| it.excludes(request) || is_mapped && it.handle.0 != request.handle.0)
+    }
+
+    /// Lists the files in ordered directories on which a program holds a lock.
+    pub(super) fn locked_ordered_files(&self) -> Vec<FileId> {
+        let locked = self.locks.files.iter().filter(|it| it.1.lease.is_some());
+        locked
+            .filter_map(|it| Some(self.inodes.get(it.0)?.id()))
+            .collect()
     }
 
     /// Grants a lock that has no conflict. Returns whether an exclusive lock has become shared.

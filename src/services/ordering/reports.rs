@@ -86,6 +86,7 @@ impl OrderingService {
             voters,
             has_majority,
         })
+        .filter(|it| !it.directories.is_empty())
     }
 
     /// Lists what keeps locks and changes from working on this node. Blocking.

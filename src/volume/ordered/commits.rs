@@ -11,6 +11,7 @@ use super::{CommitMode, scope};
 use crate::base::clock;
 use crate::base::id::{LeaseId, Oid};
 use crate::base::stamp::Stamp;
+use crate::model::lease::LeaseRefusal;
 use crate::storage::git::objects::{LayeredStore, MemoryStore};
 use crate::volume::VolumeResult;
 use crate::volume::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
@@ -94,8 +95,16 @@ impl VolumeWorker<'_> {
             return Err(VolumeError::NeedsLeases(effects.leases));
         }
         if effects.has_conflict {
-            let why = "a file in an ordered directory has changed meanwhile; get its current version first";
+            let why = "a file in an ordered directory was also changed in the cell, and is never merged there; \
+                       pull from the cell, merge, and push the result to the cell";
             return Err(VolumeError::BreaksOrder(why.to_owned()));
+        }
+        // An open file takes a new version in place, which would tear a transaction.
+        let locked = self.volume.lock().locked_ordered_files();
+        for id in locked {
+            if base.state.record(src, id)? != new.state.record(src, id)? {
+                return Err(LeaseRefusal::InUse("this node".to_owned()).into());
+            }
         }
         Ok(())
     }

@@ -244,9 +244,11 @@ impl PlacementService {
         heads.sort_unstable();
         heads.dedup();
         let stays = self.eviction.drop_files(v, heads).await?;
+        let is_voter = !v.ordered().voted_paths().is_empty();
         for p in files {
             let why = p.heads.iter().find_map(|h| match wanted.contains(h) {
-                true => Some("another file with the same bytes is kept here".to_owned()),
+                true if is_voter => Some("this node keeps it as a voter of an ordered directory, or for another file with the same bytes".to_owned()),
+true => Some("another file with the same bytes is kept here".to_owned()),
                 false => stays.get(h).cloned(),
             });
             let Some(why) = why else { continue };
