@@ -47,7 +47,7 @@ impl WorkloadClient {
         command
             .args([workload, name, &target])
             .arg(&log)
-            .arg(lab.path("stop"));
+            .arg(lab.path(RUN_FILE));
         let process = BackgroundProcess::spawn(&mut command, log.with_extension("errors"));
         Self {
             workload,
@@ -102,11 +102,20 @@ impl WorkloadClient {
     }
 }
 
-/// Tells all clients of a test to end, also when the test fails.
-pub(super) struct StopFile(pub(super) PathBuf);
+const RUN_FILE: &str = "run";
 
-impl Drop for StopFile {
+/// Clients run while this file exists, so they also end when the test fails or is killed.
+pub(super) struct RunFile(PathBuf);
+
+impl RunFile {
+    pub(super) fn create(lab: &TestCluster) -> Self {
+        std::fs::write(lab.path(RUN_FILE), "").expect("written");
+        Self(lab.path(RUN_FILE))
+    }
+}
+
+impl Drop for RunFile {
     fn drop(&mut self) {
-        let _the_clients_also_end_with_the_directory = std::fs::write(&self.0, "");
+        let _it_also_goes_with_the_directory = std::fs::remove_file(&self.0);
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use testkit::SeededRng;
 
-use super::clients::{StopFile, WorkloadClient};
+use super::clients::{RunFile, WorkloadClient};
 use super::history::find_violation;
 use super::sqlite;
 use crate::harness::net::{self, TestNetwork, sh};
@@ -231,7 +231,7 @@ fn wait_for_progress(clients: &[WorkloadClient]) {
 fn workloads_lose_nothing_under_faults() {
     let duration = Duration::from_secs(rounds("CELLFS_TEST_ORDERED_S", 60) as u64);
     let mut cell = FaultyCell::start(testkit::read_seed("CELLFS_TEST_ORDERED_SEED"), duration);
-    let stop = StopFile(cell.lab.path("stop"));
+    let running = RunFile::create(&cell.lab);
     let start = |node| {
         WORKLOADS.map(|it| WorkloadClient::start((&cell.lab, &cell.net), node, it, "registers"))
     };
@@ -247,7 +247,7 @@ fn workloads_lose_nothing_under_faults() {
         }
         wait_for_progress(&clients);
     }
-    drop(stop);
+    drop(running);
     clients.iter_mut().for_each(|it| it.process.wait_for_exit());
     wait_converged(&Vec::from_iter(&cell.nodes), "cell", 2 * SOON);
     for workload in WORKLOADS {
@@ -269,7 +269,7 @@ fn the_checker_rejects_the_level_leader_during_a_partition() {
     let nodes = net::cell_with(&net, &lab, &["--plain-http"]);
     super::wait_connected(&nodes);
     net.allow_only(|_, _| false);
-    let _stop = StopFile(lab.path("stop"));
+    let _running = RunFile::create(&lab);
     let start = |node| {
         WorkloadClient::start(
             (&lab, &net),

@@ -1,8 +1,8 @@
 """The clients of the fault test. Each repeats one kind of work, and appends what it was told to a log.
 
-Usage: workloads.py WORKLOAD NAME TARGET LOG STOP-FILE
+Usage: workloads.py WORKLOAD NAME TARGET LOG RUN-FILE
 
-A line of the log is JSON. A client ends when the stop file exists or its directory is gone, and survives every error.
+A line of the log is JSON. A client ends when the run file is gone, and survives every error.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ ACCOUNTS, BALANCE = 10, 100
 # Requests with an unknown outcome make the check of one register slow, so registers are replaced.
 REGISTER_NS = 5 * 10**9
 
-workload, name, target, log, stop = sys.argv[1:]
+workload, name, target, log, run_file = sys.argv[1:]
 
 
 def record(**fields: object) -> None:
@@ -126,7 +126,7 @@ def commit() -> bool:
 def git() -> Iterator[None]:
     """Only git's own lock files keep the first attempts apart. The second attempt runs alone, because it
     first removes the lock files that a git without its node has left."""
-    with open(f"{stop}.git", "w") as running:
+    with open(f"{run_file}.git", "w") as running:
         fcntl.flock(running, fcntl.LOCK_SH)
         if not commit():
             fcntl.flock(running, fcntl.LOCK_EX)
@@ -141,7 +141,7 @@ WORKLOADS = {"registers": registers, "counter": counter, "journal": rollback_jou
 
 
 def is_wanted() -> bool:
-    return Path(stop).parent.exists() and not Path(stop).exists()
+    return os.path.exists(run_file)
 
 
 def main() -> None:
