@@ -105,7 +105,7 @@ def find_leader() -> int:
         return 0
 
 
-def time_locks(paths: list[Path], count: int) -> float:
+def time_locks(paths: list[Path], count: int, pause: float = 0) -> float:
     """Returns the median microseconds for getting a lock, taking the paths in turn."""
     descriptors, times = [os.open(it, os.O_RDWR | os.O_CREAT) for it in paths], []
     for descriptor in descriptors * count:
@@ -113,6 +113,8 @@ def time_locks(paths: list[Path], count: int) -> float:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         times.append(time.monotonic() - start)
         fcntl.flock(descriptor, fcntl.LOCK_UN)
+        if pause:
+            time.sleep(pause)
     for descriptor in descriptors:
         os.close(descriptor)
     return statistics.median(times) * 10**6
@@ -159,7 +161,9 @@ def main() -> None:
         compare_swaps(cell, first, args.etcd)
         lock = first.folder / "ordered/lock"
         report("an uncontended lock, µs", time_locks([lock], 5000), "not ordered", time_locks([first.folder / "lock"], 5000))
-        print(f"a lock that moves the lease, ms: {time_locks([lock, second.folder / 'ordered/lock'], 200) / 1000:.1f}")
+        # A node keeps a new lease for as long as getting it took, so only the pauses show the handover alone.
+        rested, hurried = (time_locks([lock, second.folder / "ordered/lock"], 100, it) / 1000 for it in (0.03, 0))
+        print(f"a lock that moves the lease, ms: {rested:.1f}; right after the previous move {hurried:.1f}")
         ordered, quorum = (count_transactions(first.folder / it / "app.db") for it in ("ordered", "quorum"))
         report("SQLite in WAL mode, transactions per s", ordered, "level=quorum", quorum)
 

@@ -20,7 +20,7 @@ pub(super) fn ordered_cell(lab: &TestCluster, count: usize) -> Vec<RunningNode> 
     nodes
 }
 
-fn send(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
+pub(super) fn send(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
     let token = url_token_header(node, &["--write"]);
     fetch_route(node, route, &[&["-H", &token], args].concat())
 }
@@ -149,7 +149,7 @@ fn a_replaced_holder_sets_its_changes_aside() {
         "{}/files/db/file",
         listed()["set_aside"][0].as_str().expect("a path")
     );
-    assert_eq!(fs::read_to_string(kept).expect("read"), "unaccepted");
+    assert_eq!(fs::read_to_string(&kept).expect("read"), "unaccepted");
     wait_converged(&Vec::from_iter(&nodes), "cell", SOON);
     for node in &nodes {
         assert_eq!(node.read("db/file"), "successor");
@@ -160,6 +160,13 @@ fn a_replaced_holder_sets_its_changes_aside() {
         || try_lock(&open(&a.at("db/file"))).is_ok(),
         || a.cli(&["order"]),
     );
+
+    fs::remove_file(a.at("db/file")).expect("removed");
+    let _not_done = a.try_cli(&["volume", "purge", "--yes", "--volume", "cell", "db/file"]);
+    let purges = || a.cli(&["volume", "purge", "--volume", "cell", "--json"]);
+    assert!(purges().contains("in-use"), "{}", purges());
+    fs::remove_file(kept).expect("removed");
+    wait_until(SOON, || purges().matches("\"done\"").count() == 3, purges);
 }
 
 #[needs::fuse]
@@ -313,4 +320,21 @@ fn clients_cannot_replace_a_locked_file() {
     held.unlock().expect("unlocked");
     node.cli(&restore);
     assert_eq!(node.read("db/file"), "old");
+}
+
+#[needs::fuse]
+#[test]
+fn ordering_does_not_end_under_a_program_that_has_a_file_open() {
+    let lab = TestCluster::new();
+    let nodes = ordered_cell(&lab, 2);
+    let (file, directory) = (
+        open(&nodes[1].at("db/file")),
+        nodes[0].at("db").display().to_string(),
+    );
+    assert!(
+        refusal(&nodes[0], &["order", "--off", &directory])
+            .contains("on n2, a program has /db/file open")
+    );
+    drop(file);
+    order(&nodes[0], "db", &["--off"]);
 }

@@ -1,13 +1,14 @@
 //! Choosing, losing and replacing the voters.
 
 use std::fs;
+use std::process::Command;
 
 use rustix::io::Errno;
 
 use super::behaviour::ordered_cell;
 use super::{lock, order, refusal, try_lock, wait_connected};
 use crate::harness::copies::wait_for_copy;
-use crate::harness::{RunningNode, SOON, TestCluster, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn voters(node: &RunningNode) -> Vec<String> {
     let ordering = node.status().ordering.unwrap_or_default();
@@ -102,6 +103,106 @@ fn voters_keep_large_files_whatever_their_rules_say() {
     }
     nodes.pop().expect("the writer").kill();
     for voter in &nodes {
+        assert!(
+            voter
+                .cli(&["info", &voter.at("db/large").display().to_string()])
+                .contains("votes for")
+        );
         assert!(fs::read(voter.at("db/large")).expect("read") == content);
     }
+}
+
+/// Backs a node up, lets `meanwhile` work, and starts the node from the backup.
+fn restore<T>(
+    lab: &TestCluster,
+    node: RunningNode,
+    meanwhile: impl FnOnce() -> T,
+) -> (RunningNode, T) {
+    let (state, backup) = (node.state().to_owned(), lab.path("backup"));
+    let stopped = node.stop();
+    run(Command::new("cp").arg("-a").args([&state, &backup]));
+    let node = stopped.start();
+    let output = meanwhile();
+    let stopped = node.kill();
+    fs::remove_dir_all(&state).expect("removed");
+    fs::rename(backup, state).expect("moved");
+    (stopped.start(), output)
+}
+
+#[needs::fuse]
+#[test]
+fn an_only_voter_from_a_backup_grants_nothing_until_it_is_recovered() {
+    let lab = TestCluster::new();
+    let mut nodes = ordered_cell(&lab, 2);
+    nodes[0].write("db/file", "early");
+    let (voter, other) = (nodes.remove(0), &nodes[0]);
+    let (voter, held) = restore(&lab, voter, || {
+        wait_until(
+            SOON,
+            || fs::write(other.at("db/file"), "late").is_ok(),
+            || other.cli(&["order"]),
+        );
+        lock(&other.at("db/file"))
+    });
+    let file = fs::File::open(voter.at("db/file")).expect("reads go on");
+    assert_eq!(try_lock(&file), Err(Errno::NOLCK));
+    assert!(
+        voter
+            .cli(&["order", "--json"])
+            .contains("restored or moved")
+    );
+    drop(file);
+    assert!(refusal(&voter, &["order", "--recover"]).contains("has /db/file open"));
+    drop(held);
+    voter.cli(&["order", "--recover"]);
+    let _held = lock(&voter.at("db/file"));
+    assert_eq!(voter.read("db/file"), "late");
+}
+
+#[needs::fuse]
+#[test]
+fn a_voter_from_a_backup_votes_again_once_it_has_caught_up() {
+    let lab = TestCluster::new();
+    let mut nodes = ordered_cell(&lab, 3);
+    let write = |node: &RunningNode, text: &str| {
+        wait_until(
+            SOON,
+            || fs::write(node.at("db/file"), text).is_ok(),
+            || node.cli(&["order"]),
+        );
+    };
+    write(&nodes[0], "early");
+    let restored = nodes.remove(0);
+    let (restored, ()) = restore(&lab, restored, || write(&nodes[0], "late"));
+    write(&restored, "restored");
+    let report = || restored.cli(&["order", "--json"]);
+    wait_until(SOON, || !report().contains("restored or moved"), report);
+    for index in 0..2 {
+        let stopped = nodes.remove(index).kill();
+        write(&restored, "without one");
+        nodes.insert(index, stopped.start());
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn only_the_nodes_of_a_restricted_volume_vote() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(3);
+    wait_connected(&nodes);
+    nodes[1].cli(&["volume", "create", "private", "--nodes", "n2,n3"]);
+    nodes[1].cli(&["order", "--volume", "private", "db"]);
+    assert_eq!(voters(&nodes[1]), ["n2"]);
+    assert!(
+        refusal(&nodes[1], &["order", "--voters", "n1,n2,n3"])
+            .contains("does not store volume private")
+    );
+    let create = |node| {
+        let words = ["-X", "PUT", "-H", "If-None-Match: *", "-d", "text"];
+        super::behaviour::send(node, "/v1/files/private/db/file", &words).0
+    };
+    assert_eq!(Vec::from_iter(nodes.iter().map(create)), [201, 412, 412]);
+
+    nodes[1].cli(&["volume", "remove", "private", "--yes"]);
+    assert_eq!(voters(&nodes[1]), [""; 0]);
 }

@@ -303,6 +303,15 @@ test("copies, retention and mirrors are managed", async () => {
   await sees("The cell has no mirrors");
 });
 
+test("the machines page names the voters of ordered directories", async () => {
+  cli("laptop", "order", "--volume", "cell", "ordered");
+  await follow(link("Machines"));
+  await page.getByRole("row", { name: "/ordered" }).waitFor();
+  await sees(/Voters: .*desktop, laptop, server/);
+  await inspect(page, "cell");
+  cli("laptop", "order", "--off", "--volume", "cell", "ordered");
+});
+
 test("machines join by an invitation and by a pairing code", async (t) => {
   /** @type {(name: string, port: number, join: string) => import("node:child_process").ChildProcess} */
   const start = (name, port, join) => {

@@ -5,6 +5,7 @@ pub(crate) mod driver;
 mod fetch;
 mod fetch_handle;
 mod lag;
+mod pacing;
 mod previews;
 pub mod reports;
 mod segments;
@@ -66,6 +67,8 @@ pub(crate) struct FetchTable {
 pub(crate) enum ReplicatorMessage {
     /// A local commit is durable. Includes the pack, if small.
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
+    /// The same for a commit that the voters have accepted, and so have stored already.
+    Accepted(VolumeName, HeadInfo, Option<Vec<u8>>),
     /// A volume was opened, or has further heads of this node. Includes the announcements of the last run.
     Opened(VolumeName, Vec<HeadAnnouncement>),
     /// A volume was removed, and is not on this node.

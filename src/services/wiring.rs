@@ -537,17 +537,24 @@ impl CommitListener for CommitForwarder {
     }
 
     fn accepted(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
-        self.committed(volume, head, pack);
+        let Some(services) = self.0.upgrade() else {
+            return;
+        };
+        services.events.mark_volume(volume);
+        services.transfers.note_commit();
+        let replication = &services.replication;
+        replication.send(ReplicatorMessage::Accepted(
+            volume.clone(),
+            head.clone(),
+            pack,
+        ));
         // The replicator takes a local commit for the only head.
-        if let Some(services) = self.0.upgrade()
-            && services
-                .volumes
-                .get(volume)
-                .is_some_and(|it| it.view().heads.len() > 1)
+        if services
+            .volumes
+            .get(volume)
+            .is_some_and(|it| it.view().heads.len() > 1)
         {
-            services
-                .replication
-                .send(ReplicatorMessage::Opened(volume.clone(), Vec::new()));
+            replication.send(ReplicatorMessage::Opened(volume.clone(), Vec::new()));
         }
     }
 

@@ -140,7 +140,9 @@ fn print_progress(report: &PurgeReport) -> CommandResult<()> {
         .column("NODE", |(_, node)| &node.name)
         .column("STATE", |(_, node)| match node.state.as_str() {
             "away" => "away: does it when it returns, unless it has already",
-            "in-use" => "waits until programs close the file",
+            "in-use" => {
+                "waits until programs close the file, and copies that were set aside are removed"
+            }
             "held" => "held: content stays, see below",
             other => other,
         })

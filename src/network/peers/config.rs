@@ -37,6 +37,8 @@ pub struct PeerConfig {
     pub reach: ReachOptions,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
+    /// Whether the node tells members that it respects ordered directories. False only in tests.
+    pub knows_ordering: bool,
     /// A cell with more members keeps few links, and gossips with partial digests.
     pub small_cell_members_max: usize,
     /// A link that a large cell has made on demand ends after this much time without use.
@@ -68,6 +70,7 @@ impl PeerConfig {
             needs_ordering: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
+            knows_ordering: true,
             small_cell_members_max: SMALL_CELL_MEMBERS_MAX,
             link_idle_max: Duration::from_secs(30),
         }

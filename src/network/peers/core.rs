@@ -531,12 +531,12 @@ impl PeerContext {
                 chain: log.chain(self.me),
                 addrs: [
                     self.own_addrs(),
-                    vec![
-                        SCALABLE_MARK,
-                        RESUME_MARK,
-                        ROUTES_MARK,
-                        super::hello::ORDERING_MARK,
-                    ],
+                    vec![SCALABLE_MARK, RESUME_MARK, ROUTES_MARK],
+                    Vec::from_iter(
+                        self.config
+                            .knows_ordering
+                            .then_some(super::hello::ORDERING_MARK),
+                    ),
                 ]
                 .concat(),
                 boot: self.generation,

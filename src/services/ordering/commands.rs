@@ -116,7 +116,7 @@ impl OrderingService {
             }
             OrderChange::Off(of) => {
                 let unaware = self
-                    .end_ordering(&*self.volumes.require(of.volume)?, &of.path)
+                    .end_ordering(&self.volumes.require(of.volume)?, &of.path)
                     .await?;
                 let describe = |name| {
                     format!("{name} refuses changes in the directory until it is connected again")

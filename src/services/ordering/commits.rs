@@ -90,16 +90,38 @@ impl CommitCourier {
 
     async fn store(self: &Arc<Self>, from: NodeId, request: StoreRequest) -> CommandResult<()> {
         let volume = self.volumes.require(Some(request.volume.clone()))?;
+        let request = Arc::new(request);
+        // The parents of a proposal are usually stored here before they are announced.
+        if !request.packs.is_empty()
+            && self
+                .try_store(&volume, (from, request.clone()), false)
+                .await?
+        {
+            return Ok(());
+        }
         self.await_commits(&volume, &request.base, timeouts::INQUIRY)
             .await?;
-        self.blocking_with(&volume, move |this, volume| {
+        self.try_store(&volume, (from, request), true)
+            .await
+            .map(drop)
+    }
+
+    /// Returns `false` if the packs are not enough, and the missing objects may not be fetched.
+    async fn try_store(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        (from, request): (NodeId, Arc<StoreRequest>),
+        may_fetch: bool,
+    ) -> CommandResult<bool> {
+        self.blocking_with(volume, move |this, volume| {
             let _no_prune = volume.repo().lease();
-            let packs = request
-                .packs
-                .into_iter()
-                .map(|(head, pack)| (head, pack.into()));
+            ReplicationService::store_unannounced_packs(volume, &request.packs);
+            let is_here = |it: &OrderedHead| volume.repo().has(&it.id).unwrap_or(false);
+            if !may_fetch && !request.heads.iter().all(is_here) {
+                return Ok(false);
+            }
             this.replication
-                .store_unannounced(volume, (from, &request.heads), packs.collect())?;
+                .fetch_unannounced(volume, (from, &request.heads))?;
             request
                 .heads
                 .iter()
@@ -115,7 +137,8 @@ impl CommitCourier {
             volume
                 .journal()
                 .sync(volume.journal().last())
-                .map_err(CommandError::failed)
+                .map_err(CommandError::failed)?;
+            Ok(true)
         })
         .await
     }
@@ -199,7 +222,7 @@ impl CommitCourier {
                 let wanted = heads.to_vec();
                 let fetch = self.blocking_with(volume, move |this, volume| {
                     this.replication
-                        .store_unannounced(volume, (source, &wanted), Vec::new())
+                        .fetch_unannounced(volume, (source, &wanted))
                 });
                 if fetch.await.is_ok() && self.admit(volume, heads).await? {
                     return Ok(());

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::config::{self, OrderingConfig, VoterSets};
+use super::voter::COPIED_LOG;
 use super::voter::LocalVoter;
 use super::wire::{GroupAnswer, GroupCall, GroupReply, GroupRequest, VoterRequest};
 use crate::base::config::NodeOptions;
@@ -56,6 +57,7 @@ struct GroupHints {
     /// The voters by the latest answer, and the voters of the setting at that time.
     voters: Option<(VoterSets, Vec<NodeId>)>,
     lacks_majority_since: Option<Instant>,
+    has_copied_log: bool,
     /// Why and when this node's voter has last failed.
     failure: Option<(String, Instant)>,
 }
@@ -123,12 +125,17 @@ impl VoterGroup {
         ))
     }
 
-    /// Returns why this node's voter does not run, if it has failed lately.
+    /// Returns why this node's voter takes no part, if there is a reason.
     pub(super) fn voter_failure(&self, config: &OrderingConfig) -> Option<String> {
-        let failure = self.hints(config).failure.clone();
+        let hints = self.hints(config);
+        let failure = hints
+            .failure
+            .clone()
+            .filter(|it| it.1.elapsed() < 5 * RESTART_PAUSE);
+        let is_waiting = hints.has_copied_log && config.voters.contains(&self.members.id());
         failure
-            .filter(|it| it.1.elapsed() < 5 * RESTART_PAUSE)
             .map(|it| it.0)
+            .or_else(|| is_waiting.then(|| COPIED_LOG.to_owned()))
     }
 
     /// Forgotten voters that return together are a majority of a group that may have been replaced.
@@ -314,6 +321,7 @@ impl VoterGroup {
             };
             if is_listed && let Ok(voter) = self.own_voter(config.group).await {
                 voter.tick().await;
+                self.hints(&config).has_copied_log = voter.log.is_copy();
             }
             let is_absent = self.describe_absence(&config).is_some();
             {

@@ -1,4 +1,5 @@
-//! The file of a voter's log: a version byte, then records with a length and two checksums.
+//! The file of a voter's log: a version byte, the file's own time of creation, then records with a length
+//! and two checksums. No program can set that time, so a mismatch shows that the file is a copy.
 //!
 //! Invariant: a record is durable before the next one is written, so only the last can be torn. Any other
 //! damage is an error: a voter that forgets a vote or an entry could undo an accepted commit.
@@ -6,16 +7,31 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::base::{durable, format};
 
 const HEADER_BYTES: usize = 12;
 
+/// When a file was created, or zero if that is unknown.
+type CreationTime = [u8; 8];
+const UNKNOWN: CreationTime = [0; 8];
+
 #[derive(Debug)]
 pub(super) struct LogFile {
     path: PathBuf,
     file: File,
+    /// The time in the file's header, as long as the file counts as a copy.
+    original: Option<CreationTime>,
+}
+
+fn creation_time(path: &Path) -> io::Result<CreationTime> {
+    let created = std::fs::metadata(path)?.created().ok();
+    let age = created.and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(age
+        .and_then(|it| u64::try_from(it.as_nanos()).ok())
+        .map_or(UNKNOWN, u64::to_le_bytes))
 }
 
 fn frame(record: &[u8]) -> io::Result<Vec<u8>> {
@@ -41,7 +57,7 @@ impl LogFile {
     /// Opens or creates the file, and returns its records.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Vec<u8>>)> {
         if !path.try_exists()? {
-            durable::replace(path, &[format::ORDERING], 0o600)?;
+            durable::replace(path, &[&[format::ORDERING][..], &UNKNOWN].concat(), 0o600)?;
         }
         let invalid = |why| {
             io::Error::new(
@@ -50,8 +66,9 @@ impl LogFile {
             )
         };
         let bytes = std::fs::read(path)?;
-        let mut rest = bytes
+        let (noted, mut rest) = bytes
             .strip_prefix(&[format::ORDERING])
+            .and_then(<[u8]>::split_first_chunk)
             .ok_or_else(|| invalid("has an unknown format"))?;
         let mut records = Vec::new();
         while let Some(record) = unframe(rest) {
@@ -61,12 +78,15 @@ impl LogFile {
         if (1..rest.len()).any(|at| unframe(&rest[at..]).is_some()) {
             return Err(invalid("is damaged"));
         }
+        let created = creation_time(path)?;
+        let original = Some(*noted).filter(|it| ![UNKNOWN, created].contains(it));
         let file = OpenOptions::new().append(true).open(path)?;
         file.set_len((bytes.len() - rest.len()) as u64)?;
         // After a failed sync of an earlier run, the records may be in the page cache alone.
         let mut log = Self {
             path: path.to_owned(),
             file,
+            original,
         };
         log.replace(&records)?;
         Ok((log, records))
@@ -80,12 +100,29 @@ impl LogFile {
 
     /// Replaces all records at once.
     pub(super) fn replace(&mut self, records: &[Vec<u8>]) -> io::Result<()> {
-        let mut bytes = vec![format::ORDERING];
+        let mut bytes = [&[format::ORDERING][..], &self.original.unwrap_or(UNKNOWN)].concat();
         for record in records {
             bytes.extend(frame(record)?);
         }
         durable::replace(&self.path, &bytes, 0o600)?;
         self.file = OpenOptions::new().append(true).open(&self.path)?;
+        match self.is_copy() {
+            true => Ok(()),
+            false => self.mark_original(),
+        }
+    }
+
+    /// Returns whether the file was restored or moved, and so may lack records that it once had.
+    pub(super) fn is_copy(&self) -> bool {
+        self.original.is_some()
+    }
+
+    /// Makes the file count as complete.
+    pub(super) fn mark_original(&mut self) -> io::Result<()> {
+        let file = OpenOptions::new().write(true).open(&self.path)?;
+        file.write_all_at(&creation_time(&self.path)?, 1)?;
+        file.sync_data()?;
+        self.original = None;
         Ok(())
     }
 }
@@ -102,7 +139,8 @@ mod tests {
         let (mut log, _) = LogFile::open(&path).unwrap();
         records.iter().for_each(|it| log.append(it).unwrap());
         let whole = std::fs::read(&path).unwrap();
-        let second = 1 + HEADER_BYTES + records[0].len();
+        let first = 1 + UNKNOWN.len();
+        let second = first + HEADER_BYTES + records[0].len();
         let open = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
             LogFile::open(&path).map(|it| it.1)
@@ -111,11 +149,25 @@ mod tests {
             assert_eq!(open(&whole[..len]).unwrap(), records[..1]);
         }
         assert_eq!(open(&[&whole[..], &[0; 40]].concat()).unwrap(), records);
-        for at in 0..second {
+        for at in [0].into_iter().chain(first..second) {
             let mut damaged = whole.clone();
             damaged[at] ^= 4;
             assert!(open(&damaged).is_err(), "byte {at}");
         }
         assert!(open(&[]).is_err());
+    }
+
+    #[test]
+    fn a_copy_stays_one_until_it_is_marked() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, copy) = (dir.path().join("log"), dir.path().join("copy"));
+        let is_copy = |path| LogFile::open(path).unwrap().0.is_copy();
+        assert!(!is_copy(&path) && !is_copy(&path));
+        // The times of files advance with the kernel's ticks.
+        std::thread::sleep(std::time::Duration::from_millis(30));
+        std::fs::copy(&path, &copy).unwrap();
+        assert!(is_copy(&copy) && is_copy(&copy));
+        LogFile::open(&copy).unwrap().0.mark_original().unwrap();
+        assert!(!is_copy(&copy));
     }
 }

@@ -203,11 +203,7 @@ impl OrderingService {
             }
             None => voters.unwrap_or_else(|| self.choose_voters(std::slice::from_ref(&name))),
         };
-        let question = BeginRequest {
-            volume: name.clone(),
-            path: path.as_bytes().to_vec(),
-            expected: None,
-        };
+        let question = BeginRequest::question(&name, &path);
         self.gather(&volume, &members, &question).await?;
         self.check_voters(&voters, std::slice::from_ref(&name))?;
         let directory = match related {
@@ -311,7 +307,7 @@ impl OrderingService {
     /// Ends the ordering of a directory. Returns the members that refuse changes there until they hear of it.
     pub(super) async fn end_ordering(
         self: &Arc<Self>,
-        volume: &Volume,
+        volume: &Arc<Volume>,
         path: &VolumePath,
     ) -> CommandResult<Vec<MemberInfo>> {
         let directories = self
@@ -342,6 +338,15 @@ impl OrderingService {
                 ))
                 .hint("release it with: git lfs unlock"));
             }
+            // A program between two transactions holds no lock, but relies on the next one.
+            let (reachable, mut members) = (self.group.reachable(), self.writers());
+            members.retain(|it| reachable.contains(&it.node));
+            self.gather(
+                volume,
+                &members,
+                &BeginRequest::question(volume.name(), path),
+            )
+            .await?;
             self.apply_config().await?;
             let keeper = self
                 .keeper(directory.lease)
@@ -398,11 +403,7 @@ impl OrderingService {
             .filter(|it| !self.roles.is_removed(&it.0))
         {
             let volume = self.volumes.require(Some(name.clone()))?;
-            let question = BeginRequest {
-                volume: name.clone(),
-                path: path.as_bytes().to_vec(),
-                expected: None,
-            };
+            let question = BeginRequest::question(&name, &path);
             self.gather(&volume, &members, &question).await?;
             new.directories.push((
                 name,

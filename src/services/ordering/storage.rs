@@ -72,6 +72,8 @@ enum LogChange {
 #[derive(Debug, Default)]
 struct LogContent {
     vote: Option<Vote<VoterId>>,
+    /// See [`LogFile::is_copy`].
+    is_copy: bool,
     purged: Option<LogId<VoterId>>,
     entries: BTreeMap<u64, Entry<LogTypes>>,
 }
@@ -100,6 +102,29 @@ pub(super) struct VoterLog {
 }
 
 impl VoterLog {
+    /// Returns whether the log may have forgotten votes and entries, because it was restored or moved.
+    pub(super) fn is_copy(&self) -> bool {
+        lock(&self.content).is_copy
+    }
+
+    /// Makes a copy count as complete if it has the entry up to which its leader has committed.
+    pub(super) async fn note_committed(&self, committed: LogId<VoterId>) -> StorageResult<()> {
+        let is_caught_up = {
+            let content = lock(&self.content);
+            content.is_copy
+                && content
+                    .entries
+                    .get(&committed.index)
+                    .is_some_and(|it| it.log_id == committed)
+        };
+        if is_caught_up {
+            let file = self.file.clone();
+            on_disk(move || lock(&file).mark_original()).await?;
+            lock(&self.content).is_copy = false;
+        }
+        Ok(())
+    }
+
     async fn record(&self, change: LogChange) -> StorageResult<()> {
         let (file, record) = (self.file.clone(), encode(&change).map_err(write_failure)?);
         on_disk(move || lock(&file).append(&record)).await?;
@@ -361,6 +386,12 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
     for record in records {
         content.apply(postcard::from_bytes(&record).map_err(io::Error::other)?);
     }
+    content.is_copy = file.is_copy();
+    // With a committed vote for itself, a voter leads again without an election.
+    content
+        .vote
+        .iter_mut()
+        .for_each(|it| it.committed &= !content.is_copy);
     let path = dir.join("snapshot");
     let snapshot: Option<StoredSnapshot> = SNAPSHOT_FORMAT.read(&path)?;
     let applied = Arc::new(Mutex::new(AppliedState::from_snapshot(snapshot.as_ref())?));

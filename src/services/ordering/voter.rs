@@ -19,6 +19,7 @@ use openraft::{EmptyNode, Raft, RaftNetwork, RaftNetworkFactory, ServerState, Sn
 use tokio::time::timeout;
 
 use super::config::{OrderingConfig, VoterSets};
+use super::storage::VoterLog;
 use super::storage::{self, VoterRegisters, voter_sets};
 use super::wire::{
     GroupAnswer, GroupCall, GroupReply, LogTypes, VoterAnswer, VoterId, VoterMessage, VoterRequest,
@@ -42,6 +43,10 @@ const RENEWAL_GRACE: Duration = Duration::from_secs(4);
 /// The longest that a new voter may take to get the log.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Why a voter with a copied log takes no part in elections.
+pub(super) const COPIED_LOG: &str = "its state was restored or moved, so it may have forgotten changes and locks; \
+    start all other voters, or if that does not help, run: cellfs order --recover";
+
 #[derive(Debug)]
 struct VoterTimers {
     /// The last word of a leader, or the last heartbeat or election of this voter.
@@ -54,6 +59,7 @@ struct VoterTimers {
 pub(super) struct LocalVoter {
     pub(super) group: u64,
     pub(super) registers: VoterRegisters,
+    pub(super) log: VoterLog,
     raft: Raft<LogTypes>,
     members: Arc<MemberService>,
     timers: Mutex<VoterTimers>,
@@ -91,9 +97,16 @@ impl LocalVoter {
             group,
             peer: me,
         };
-        let raft = Raft::new(VoterId(me.0), settings, network, log, registers.clone()).await;
+        let raft = Raft::new(
+            VoterId(me.0),
+            settings,
+            network,
+            log.clone(),
+            registers.clone(),
+        )
+        .await;
         let raft = raft.map_err(|it| it.to_string())?;
-        if config.founders.contains(&me) {
+        if config.founders.contains(&me) && !log.is_copy() {
             let founders = BTreeSet::from_iter(config.founders.iter().map(|it| VoterId(it.0)));
             let _refused_unless_the_log_is_empty = raft.initialize(founders).await;
         }
@@ -105,6 +118,7 @@ impl LocalVoter {
         Ok(Self {
             group,
             registers,
+            log,
             raft,
             members,
             timers: Mutex::new(timers),
@@ -163,7 +177,8 @@ impl LocalVoter {
         } else {
             ELECTION_PAUSE + round_trips
         };
-        let may_stand = state != ServerState::Learner && voters.is_majority(&reachable);
+        let may_stand =
+            state != ServerState::Learner && !self.log.is_copy() && voters.is_majority(&reachable);
         let _a_failure_shows_in_the_metrics = match state {
             ServerState::Leader if silence >= HEARTBEAT_INTERVAL => {
                 self.leads_for();
@@ -197,7 +212,22 @@ impl LocalVoter {
 
     pub(super) async fn receive(&self, message: VoterMessage) -> Result<VoterAnswer, String> {
         let answer = match message {
-            VoterMessage::Append(it) => self.raft.append_entries(it).await.map(VoterAnswer::Append),
+            VoterMessage::Append(it) => {
+                // An earlier term's commit index can lag behind entries that this voter has confirmed.
+                let committed = it
+                    .leader_commit
+                    .filter(|id| id.leader_id == it.vote.leader_id);
+                let answer = self.raft.append_entries(it).await;
+                if let (Ok(AppendEntriesResponse::Success), Some(committed)) = (&answer, committed)
+                {
+                    self.log
+                        .note_committed(committed)
+                        .await
+                        .map_err(|it| it.to_string())?;
+                }
+                answer.map(VoterAnswer::Append)
+            }
+            VoterMessage::Vote(_) if self.log.is_copy() => return Err(COPIED_LOG.to_owned()),
             VoterMessage::Vote(it) => self.raft.vote(it).await.map(VoterAnswer::Vote),
             VoterMessage::Snapshot(it) => match self.raft.install_snapshot(it).await {
                 Err(RaftError::Fatal(fatal)) => Err(RaftError::Fatal(fatal)),

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::VoterSets;
 use crate::base::id::{LeaseId, NodeId, VolumeName};
+use crate::base::path::VolumePath;
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
 use crate::model::lease::OrderedHead;
@@ -168,6 +169,17 @@ pub(super) struct BeginRequest {
     pub(super) path: Vec<u8>,
     /// The group and the lease that the member's setting must name. Without them, the request only asks.
     pub(super) expected: Option<(u64, LeaseId)>,
+}
+
+impl BeginRequest {
+    /// Returns a request that only asks.
+    pub(super) fn question(volume: &VolumeName, path: &VolumePath) -> Self {
+        Self {
+            volume: volume.clone(),
+            path: path.as_bytes().to_vec(),
+            expected: None,
+        }
+    }
 }
 
 impl PeerRequest for BeginRequest {

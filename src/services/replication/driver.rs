@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::fetch_handle::FetchHandle;
+use super::pacing::AnnouncementPacer;
 use super::{
     GOSSIP_KEY, ReplicationService, ReplicatorMessage, decode, decode_gossiped_heads, encode, fetch,
 };
@@ -113,6 +114,7 @@ pub(crate) async fn run(
         service: &service,
         machine: ReplicationMachine::new(u64::from_le_bytes(seed)),
         seen_alive: BTreeMap::new(),
+        pacer: AnnouncementPacer::default(),
         started: Instant::now(),
     };
     let [mut alive, mut tick] = [LIVENESS_INTERVAL, TICK].map(pausable_timer);
@@ -127,6 +129,10 @@ pub(crate) async fn run(
         r.publish_backlog();
         let is_fetching = r.is_fetching();
         let is_active = is_fetching || last_input.elapsed() < ACTIVE_FOR;
+        let held_until = r
+            .pacer
+            .due()
+            .map(|ms| r.started + Duration::from_millis(ms));
         tokio::select! {
             message = messages.recv() => {
                 let Some(message) = message else { return };
@@ -138,6 +144,9 @@ pub(crate) async fn run(
                 observe(&event);
                 r.handle_peer_event(event);
                 last_input = Instant::now();
+            }
+            () = tokio::time::sleep_until(held_until.unwrap_or(last_input).into()), if held_until.is_some() => {
+                r.release_announcements();
             }
             _ = tick.tick(), if is_fetching => r.dispatch(ReplicationEvent::Tick),
             _ = alive.tick(), if is_fetching => r.report_active_fetches(),
@@ -170,6 +179,7 @@ struct ReplicationDriver<'a> {
     machine: ReplicationMachine,
     /// Bytes received per fetch at the last liveness check.
     seen_alive: BTreeMap<VolumeName, u64>,
+    pacer: AnnouncementPacer,
     started: Instant,
 }
 
@@ -198,6 +208,10 @@ impl ReplicationDriver<'_> {
     }
 
     fn dispatch(&mut self, event: ReplicationEvent) {
+        self.dispatch_paced(event, false);
+    }
+
+    fn dispatch_paced(&mut self, event: ReplicationEvent, is_paced: bool) {
         let Some(p) = self.service.members.peers() else {
             return;
         };
@@ -206,7 +220,16 @@ impl ReplicationDriver<'_> {
             .machine
             .handle(event, &PeerMembership(p, &self.service.roles), now)
         {
-            self.execute(p, effect);
+            if let Some(effect) = self.pacer.pass(effect, is_paced, now) {
+                self.execute(p, effect);
+            }
+        }
+    }
+
+    fn release_announcements(&mut self) {
+        let effects = self.pacer.release(self.now());
+        if let Some(peers) = self.service.members.peers() {
+            effects.into_iter().for_each(|it| self.execute(peers, it));
         }
     }
 
@@ -220,12 +243,14 @@ impl ReplicationDriver<'_> {
     }
 
     fn handle_message(&mut self, m: ReplicatorMessage) {
+        let is_paced = matches!(m, ReplicatorMessage::Accepted(..));
         match m {
-            ReplicatorMessage::Committed(volume, head, pack) => {
+            ReplicatorMessage::Committed(volume, head, pack)
+            | ReplicatorMessage::Accepted(volume, head, pack) => {
                 // A restore can bring back large files whose content is no longer stored locally.
                 self.service.scans.request(&volume);
                 let announcement = self.sign_announcement(volume, &head);
-                self.dispatch(ReplicationEvent::Committed(announcement, pack));
+                self.dispatch_paced(ReplicationEvent::Committed(announcement, pack), is_paced);
             }
             ReplicatorMessage::Opened(name, kept) => {
                 let Some(v) = self.service.volumes.get(&name) else {
@@ -252,6 +277,7 @@ impl ReplicationDriver<'_> {
                 }
             }
             ReplicatorMessage::Removed(name) => {
+                self.pacer.forget(&name);
                 let key = format!("{GOSSIP_KEY}{name}");
                 if let Some(Err(error)) =
                     self.service.members.peers().map(|it| it.delete_state(&key))

@@ -250,29 +250,37 @@ impl FetchPurpose {
     }
 }
 
+fn describe_unsigned(volume: &Volume, head: &OrderedHead) -> HeadAnnouncement {
+    HeadAnnouncement {
+        volume: volume.name().clone(),
+        node: head.node,
+        branch: head.dot.branch,
+        seq: head.dot.seq,
+        id: head.id,
+        signature: Vec::new(),
+    }
+}
+
 impl ReplicationService {
-    /// Stores commits that nobody has announced, without admitting them. Fetches what `packs` lack. Blocking.
-    pub(crate) fn store_unannounced(
+    /// Stores the packs of commits that nobody has announced, as far as their parents are here. Blocking.
+    pub(crate) fn store_unannounced_packs(volume: &Volume, packs: &[(OrderedHead, bytes::Bytes)]) {
+        for (head, pack) in packs {
+            let head = describe_unsigned(volume, head);
+            if let Err(error) =
+                store_inline_pack(volume, pack.to_vec(), (&head, FetchPurpose::Store))
+            {
+                return tracing::debug!(%error, "cannot use the pack of a proposal");
+            }
+        }
+    }
+
+    /// Fetches commits that nobody has announced, without admitting them. Blocking.
+    pub(crate) fn fetch_unannounced(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         (from, heads): (NodeId, &[OrderedHead]),
-        packs: Vec<(OrderedHead, Vec<u8>)>,
     ) -> CommandResult<()> {
-        let describe = |head: &OrderedHead| HeadAnnouncement {
-            volume: volume.name().clone(),
-            node: head.node,
-            branch: head.dot.branch,
-            seq: head.dot.seq,
-            id: head.id,
-            signature: Vec::new(),
-        };
-        for (head, pack) in packs {
-            if let Err(error) =
-                store_inline_pack(volume, pack, (&describe(&head), FetchPurpose::Store))
-            {
-                tracing::debug!(%error, "cannot use the pack of a proposal");
-            }
-        }
+        let describe = |head| describe_unsigned(volume, head);
         let is_missing = |it: &&OrderedHead| !volume.repo().has(&it.id).unwrap_or(false);
         let want = Vec::from_iter(heads.iter().filter(is_missing).map(describe));
         if want.is_empty() {

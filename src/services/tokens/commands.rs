@@ -235,7 +235,8 @@ impl TokenService {
             let found = names.try_fold(view.tree, |tree, name| {
                 Some(child(tree, name.as_bytes())?.id)
             });
-            found.is_some()
+            // An empty directory is in no git tree.
+            found.is_some() || volume.ordered().has_directory(path).unwrap_or(false)
         })
     }
 

@@ -4,14 +4,14 @@
 //! closure of `want`. The result may include objects the peer already has, such as content restored
 //! from old history, but never omits a needed object.
 
+mod commit_walk;
 mod similar;
 mod verify;
 
-use std::cmp::Reverse;
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use self::commit_walk::MissingCommitWalk;
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
 pub use self::verify::{verify, verify_around};
@@ -20,8 +20,6 @@ use super::links::{CommitLinks, TreeCursor, parse_commit, parse_tag, parse_tree}
 use super::objects::{CutStore, GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
 use crate::base::id::Oid;
 
-/// The trees of the peer with which a commit that has lost a parent is compared.
-const SPARE_BASES_MAX: usize = 8;
 /// The entries of the peer's trees that are searched for each entry of a directory at a new path.
 const SEARCHED_PER_NEW_ENTRY: usize = 200;
 
@@ -65,93 +63,6 @@ pub fn peeled_commit(objs: &dyn ObjectStore, id: Oid) -> Result<Option<Oid>, Obj
     Ok((find_kind(objs, &at)? == Some(ObjectKind::Commit)).then_some(at))
 }
 
-/// Walks commits until reaching history known to the peer.
-struct MissingCommitWalk<'a> {
-    objs: &'a dyn ObjectStore,
-    links: HashMap<Oid, CommitLinks>,
-    theirs: HashSet<Oid>,
-    queued: HashSet<(Oid, bool)>,
-    heap: BinaryHeap<(i64, bool, Reverse<Oid>)>,
-    wanted_in_queue: usize,
-}
-
-impl MissingCommitWalk<'_> {
-    fn push(&mut self, id: Oid, theirs: bool) -> Result<(), ObjectError> {
-        if !self.queued.insert((id, theirs)) {
-            return Ok(());
-        }
-        let time = match self.links.entry(id) {
-            Entry::Occupied(known) => known.get().time,
-            Entry::Vacant(unread) => match find_kind(self.objs, &id)? {
-                Some(ObjectKind::Commit) | None => unread.insert(read_links(self.objs, &id)?).time,
-                Some(_) => return Ok(()),
-            },
-        };
-        if !theirs {
-            self.wanted_in_queue += 1;
-        }
-        // On equal times, visit the peer's commits first to list fewer redundant commits.
-        self.heap.push((time, theirs, Reverse(id)));
-        Ok(())
-    }
-
-    /// Returns the commits reachable from the wanted commits but not from the peer's commits.
-    fn run(&mut self) -> Result<Vec<Oid>, ObjectError> {
-        let mut ours = Vec::new();
-        let mut oldest = i64::MAX;
-        while let Some((time, theirs, Reverse(id))) = self.heap.pop() {
-            if self.wanted_in_queue == 0 && (!theirs || time < oldest) {
-                break;
-            }
-            if theirs {
-                self.theirs.insert(id);
-            } else {
-                self.wanted_in_queue -= 1;
-                if self.theirs.contains(&id) {
-                    continue;
-                }
-                ours.push(id);
-                oldest = oldest.min(time);
-            }
-            let parents = self.links.get(&id).map(|l| l.parents.clone());
-            for p in parents.unwrap_or_default() {
-                self.push(p, theirs)?;
-            }
-        }
-        ours.retain(|c| !self.theirs.contains(c));
-        Ok(ours)
-    }
-
-    /// Returns the trees of the peer's first commits and of their parents.
-    fn spare_bases(&self, have: &[Oid]) -> Result<Vec<Oid>, ObjectError> {
-        let known = have.iter().filter_map(|id| Some((id, self.links.get(id)?)));
-        let commits = known.flat_map(|(id, links)| links.parents.iter().rev().chain([id]));
-        let trees = commits.map(|id| Ok(read_links(self.objs, id)?.tree));
-        trees.take(SPARE_BASES_MAX).collect()
-    }
-
-    /// Sorts commits topologically, parents first.
-    fn parents_first(&self, commits: &[Oid], ours: &HashSet<Oid>) -> Vec<Oid> {
-        let mut out = Vec::with_capacity(commits.len());
-        let mut visited = HashSet::new();
-        // Start with the oldest commit to keep the path to visited commits short.
-        let mut stack: Vec<(Oid, bool)> = commits.iter().map(|c| (*c, false)).collect();
-        while let Some((id, parents_done)) = stack.pop() {
-            if parents_done {
-                out.push(id);
-            } else if visited.insert(id) {
-                stack.push((id, true));
-                let parents = self.links.get(&id).map_or(&[][..], |l| &l.parents);
-                let new = parents
-                    .iter()
-                    .filter(|p| ours.contains(*p) && !visited.contains(*p));
-                stack.extend(new.map(|p| (*p, false)));
-            }
-        }
-        out
-    }
-}
-
 /// Returns the objects needed to extend the closure of `have` to the closure of `want`, commits
 /// before trees and blobs. Ignores unknown ids in `have`.
 ///
@@ -188,14 +99,7 @@ pub fn missing_with_predecessors(
     removed: &RemovedObjects,
 ) -> Result<MissingObjects, ObjectError> {
     let objs: &dyn ObjectStore = &CutStore { objs, removed };
-    let mut walk = MissingCommitWalk {
-        objs,
-        links: HashMap::new(),
-        theirs: HashSet::new(),
-        queued: HashSet::new(),
-        heap: BinaryHeap::new(),
-        wanted_in_queue: 0,
-    };
+    let mut walk = MissingCommitWalk::new(objs);
     let mut scratch = Vec::new();
     for id in have {
         if let Some(c) = peel(objs, *id, &mut scratch)? {
@@ -459,7 +363,7 @@ mod tests {
         m.put(ObjectKind::Tree, b).unwrap()
     }
 
-    fn commit(m: &MemoryStore, t: Oid, parents: &[Oid], time: u64) -> Oid {
+    pub(super) fn commit(m: &MemoryStore, t: Oid, parents: &[Oid], time: u64) -> Oid {
         let mut s = format!("tree {t}\n");
         for p in parents {
             s += &format!("parent {p}\n");

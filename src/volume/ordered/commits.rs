@@ -94,10 +94,11 @@ impl VolumeWorker<'_> {
         if !effects.leases.is_subset(&self.mode.leases()) {
             return Err(VolumeError::NeedsLeases(effects.leases));
         }
-        if effects.has_conflict {
-            let why = "a file in an ordered directory was also changed in the cell, and is never merged there; \
-                       pull from the cell, merge, and push the result to the cell";
-            return Err(VolumeError::BreaksOrder(why.to_owned()));
+        if let Some(name) = effects.conflicting {
+            return Err(VolumeError::BreaksOrder(format!(
+                "{name} was also changed in the cell, and files in an ordered directory are never merged; \
+                 pull from the cell, merge, and push the result to the cell"
+            )));
         }
         // An open file takes a new version in place, which would tear a transaction.
         let locked = self.volume.lock().locked_ordered_files();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::base::id::{FileId, LeaseId};
+use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::model::lease::OrderedDirectory;
 use crate::model::merge::intent::IntentContext;
@@ -17,8 +18,8 @@ pub(in crate::volume) struct OrderedEffects {
     pub(in crate::volume) leases: BTreeSet<LeaseId>,
     /// An ordered directory that was moved or deleted.
     pub(in crate::volume) displaced: Option<VolumePath>,
-    /// Whether a file in an ordered directory has got a concurrent version.
-    pub(in crate::volume) has_conflict: bool,
+    /// The name of a file in an ordered directory that has got a concurrent version.
+    pub(in crate::volume) conflicting: Option<EntryName>,
 }
 
 /// Finds the leases of files in one state.
@@ -108,8 +109,12 @@ pub(in crate::volume) fn compare(
             let mut leases = old.map_or(Ok(Vec::new()), |it| before.leases_of(it))?;
             leases.extend(new.map_or(Ok(Vec::new()), |it| after.leases_of(it))?);
             let versions = |record: Option<&Record>| record.map_or(1, |it| it.content.len().max(1));
-            effects.has_conflict |=
-                leases.iter().any(Option::is_some) && versions(new) > versions(old);
+            if let Some(record) =
+                new.filter(|_| leases.iter().any(Option::is_some) && versions(new) > versions(old))
+            {
+                let place = after.at.state.name_entry(src, record.id)?;
+                effects.conflicting = place.map(|it| it.name).or(effects.conflicting.take());
+            }
             effects.leases.extend(leases.into_iter().flatten());
             Ok(())
         },

@@ -30,6 +30,7 @@ use crate::volume::{Volume, VolumeResult};
 const DIRECTORY: &str = "set-aside";
 /// Lists the changed paths, beside the directory `files`.
 const LIST_FILE: &str = "changes.txt";
+const FILES: &str = "files";
 const UNFINISHED: &str = ".unfinished";
 
 /// Lists the directories with changes that were set aside, oldest first.
@@ -41,6 +42,13 @@ pub fn list(volume_dir: &Path) -> Vec<PathBuf> {
         .flatten();
     let finished = entries.filter(|it| it.file_name() != UNFINISHED);
     Vec::from_iter(BTreeSet::from_iter(finished.map(|it| it.path())))
+}
+
+/// Returns whether some changes that were set aside have content at or below `path`.
+#[must_use]
+pub fn has_content(volume_dir: &Path, path: &VolumePath) -> bool {
+    let below = Path::new(FILES).join(std::ffi::OsStr::from_bytes(path.as_bytes()));
+    list(volume_dir).iter().any(|it| it.join(&below).exists())
 }
 
 /// Writes the files that a proposal has changed. Returns their directory, if there are changes.
@@ -85,7 +93,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
             continue;
         }
         let to = unfinished
-            .join("files")
+            .join(FILES)
             .join(std::ffi::OsStr::from_bytes(path.as_bytes()));
         let dir = to.parent().unwrap_or(&unfinished);
         durable::create_dirs(dir)?;

@@ -210,6 +210,36 @@ async fn version_mismatch_names_both_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_release_is_refused_while_directories_are_ordered() {
+    let a = PeerTestNode::found("a").await;
+    let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
+    let needs_ordering = |it| {
+        a.config
+            .needs_ordering
+            .store(it, std::sync::atomic::Ordering::Relaxed)
+    };
+    needs_ordering(true);
+    old.config.knows_ordering = false;
+    let old = old.restart().await;
+    until("refused", || {
+        old.saw(|it| {
+            matches!(
+                it,
+                PeerEvent::Refused {
+                    reason: PeerRefusal::Malformed,
+                    ..
+                }
+            )
+        }) > 0
+    })
+    .await;
+    assert!(!old.has_link(&a));
+    needs_ordering(false);
+    let old = old.restart().await;
+    until("linked", || old.has_link(&a)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forgotten_node_and_its_later_invitees_are_refused() {
     let a = PeerTestNode::found("a").await;
     let b = PeerTestNode::join("b", &a.ticket(1).await).await;

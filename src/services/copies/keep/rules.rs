@@ -59,6 +59,8 @@ pub(crate) struct PinRules {
 pub(crate) enum KeepRuleReason {
     /// A rule pins or excludes the given path.
     Rule(Vec<u8>),
+    /// The file lies in an ordered directory, and the node votes.
+    Voter,
     /// The file's `keep` attribute lists the given tag of the node.
     Tag(String),
     /// No tag of the node matches. Holds the file's `keep` attribute, if set.
@@ -139,8 +141,8 @@ impl PinRules {
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
     ) -> VolumeResult<(bool, KeepRuleReason)> {
-        if let Some(above) = self.voted.iter().find(|it| is_below(path, it.as_bytes())) {
-            return Ok((true, KeepRuleReason::Rule(above.as_bytes().to_vec())));
+        if self.voted.iter().any(|it| is_below(path, it.as_bytes())) {
+            return Ok((true, KeepRuleReason::Voter));
         }
         if keep != KeepPolicy::None
             && let Some((above, kept)) = self.longest_match(path)

@@ -45,6 +45,7 @@ impl KeepRuleReason {
                 let path = VolumePath::new(path).unwrap_or_default();
                 format!("a pin or drop rule covers {}", display_path(&path))
             }
+            Self::Voter => "this node votes for its ordered directory".to_owned(),
             Self::Tag(tag) => format!("it is for tag {tag}, which this node has"),
             Self::NoTag(None) => {
                 "this node runs with --keep tagged, and .gitattributes gives it no keep=TAG"

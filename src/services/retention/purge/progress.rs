@@ -27,6 +27,7 @@ use crate::services::retention::prune::RepositoryPruner;
 use crate::services::retention::reports::{ListedPurge, PurgeNodeState, UnlistedVersionReport};
 use crate::services::volumes::VolumeService;
 use crate::storage::chunk::Sha256;
+use crate::volume::ordered::set_aside;
 use crate::volume::removal::PurgeProgress;
 use crate::volume::{Volume, VolumeResult};
 
@@ -160,7 +161,17 @@ impl PurgeTracker {
         if self.eraser.note_deleted_objects(volume)? {
             self.pruner.note_removals();
         }
-        volume.remover().purge_progress()
+        let (mut all, removals) = (volume.remover().purge_progress()?, volume.removals()?);
+        // Only the user may delete changes that were set aside.
+        for (note, order) in &removals.purges {
+            if VolumePath::new(&order.label)
+                .is_ok_and(|it| set_aside::has_content(volume.dir(), &it))
+            {
+                let own = all.iter_mut().filter(|it| it.0 == note.to);
+                own.for_each(|it| it.1 = it.1.min(PurgeProgress::Pruned));
+            }
+        }
+        Ok(all)
     }
 
     /// Like [`Self::progress_on_disk`], for all volumes.
