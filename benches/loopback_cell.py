@@ -106,7 +106,8 @@ class Cell:
             node.kill()
             if failure:
                 print(node.name, *node.folder.with_suffix(".log").read_text().splitlines()[-5:], sep="\n  ")
-        shutil.rmtree(self.top)
+        # A git that a killed node has started may still be writing.
+        shutil.rmtree(self.top, ignore_errors=True)
 
     def add(self, *flags: str, address: str = "127.0.0.1", wrapper: Iterable[str] = ()) -> Node:
         node = Node(self, f"n{len(self.everyone) + 1}", flags, address)
