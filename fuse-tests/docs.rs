@@ -1,6 +1,7 @@
 //! Checks the manual against the program.
 
 mod examples;
+mod ipfs;
 pub(crate) mod reference;
 
 use std::path::Path;

@@ -5,6 +5,7 @@ mod forced;
 mod git;
 mod limits;
 mod sftp;
+mod volume_limits;
 
 use std::path::PathBuf;
 use std::process::Command;

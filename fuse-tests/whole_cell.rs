@@ -335,8 +335,23 @@ fn an_ordered_directory_works_with_retention_purges_and_copies() {
         write n2 a/1 small; put n3 a/2 large 1; batch n2 a/1 b/1 small; delete n3 a/2; settle; purge n1 a/2 whole;
         settle; policy n2 second+history; gc n1; gc n2; write-voted n3 a/2; voters n2 self; write n1 a/1 large;
         replicas n1 1; settle; leave n2; write n3 a/1 small; order n1 a off; write n1 a/2 small";
-    let steps = parse_steps(STEPS).expect("valid steps");
-    let report = run_sequence("the ordered directory", &steps, None).expect("no violation");
+    run_without_refusals("the ordered directory", STEPS);
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn limits_and_a_second_disk_work_with_purges_and_copies() {
+    const STEPS: &str = "join n2 share; join n3 none; write n1 a/1 large; second-disk n1; replicas n1 2; quota n2 1G;
+        protect n3 on; put n3 a/2 large 2; push n1 b/1 large; add n1 large http; second-disk n3; settle; protect n1 off;
+        quota n1 full; delete n2 a/2; quota n2 none; write-and-kill n1 b/2 large; settle; purge n2 a/2 whole; settle;
+        keep n3 share; leave n1";
+    run_without_refusals("the limits", STEPS);
+}
+
+fn run_without_refusals(title: &str, steps: &str) {
+    let steps = parse_steps(steps).expect("valid steps");
+    let report = run_sequence(title, &steps, None).expect("no violation");
     let done = report.trace.iter().filter(|it| !it.contains("# refused"));
     assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
 }

@@ -13,6 +13,7 @@
 # scale   Times edits in wide directories and beside a large copy, and HTTP writes beside etcd, and
 #         measures the memory for many files. Needs root, and takes 20 minutes.
 # ordered Times compare-and-swap beside etcd, locks, and SQLite in an ordered directory. Needs root.
+# ipfs    Times Kubo with its blocks in a cell, beside Kubo on the plain disk, and a read from four nodes. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
 # mount   Compares file system workloads on cellfs, ext4 and bindfs. Run by an ordinary user, it measures
@@ -118,6 +119,16 @@ if wanted ordered; then
     get_conda_rivals
     machine
     benches/bench-ordered.py "$target/release/cellfs" --etcd "$(command -v etcd)"
+fi
+
+if wanted ipfs; then
+    cargo build --release --locked --quiet
+    packaging/setup.sh --for-tests
+    machine
+    ipfs=$(PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin command -v ipfs)
+    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs"
+    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --block-bytes 1024 --blocks 50000 200000
+    benches/bench-sources.py "$target/release/cellfs"
 fi
 
 if wanted reader; then

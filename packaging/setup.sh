@@ -28,18 +28,18 @@ promtool_alone() (
     as_root install -m 755 usr/bin/promtool /usr/local/bin/promtool
 )
 
-# Debian has no Gitea. Without micromamba, the test of mirrors against Gitea is skipped.
-gitea_from_conda() {
-    if command -v gitea >/dev/null || ! command -v micromamba >/dev/null; then return; fi
+# Installs program $1 from the package $2, which Debian lacks. Without micromamba, its test is skipped.
+from_conda() {
+    if command -v "$1" >/dev/null || ! command -v micromamba >/dev/null; then return; fi
     local tools=${CARGO_HOME:-$HOME/.cargo}
-    say "Gitea: installing it in $tools/cellfs-gitea"
-    if ! micromamba create -q -y -p "$tools/cellfs-gitea" --override-channels -c conda-forge 'gitea=1.25'; then
-        say "Gitea: conda-forge did not deliver it, so its test is skipped"
+    say "$1: installing it in $tools/cellfs-$1"
+    if ! micromamba create -q -y -p "$tools/cellfs-$1" --override-channels -c conda-forge "$2"; then
+        say "$1: conda-forge did not deliver it, so its test is skipped"
         return
     fi
     mkdir -p "$tools/bin"
-    ln -sfn "$tools/cellfs-gitea/bin/gitea" "$tools/bin/"
-    # Tests that were compiled without Gitea stay skipped until this file changes.
+    ln -sfn "$tools/cellfs-$1/bin/$1" "$tools/bin/"
+    # Tests that were compiled without the program stay skipped until this file changes.
     touch testkit/needs/src/lib.rs
 }
 # The package of nginx starts a service too.
@@ -87,7 +87,8 @@ if [ "${1-}" = --for-tests ]; then
     command -v nginx >/dev/null || nginx_alone
     [ -x /usr/sbin/sshd ] || sshd_without_service
     rust
-    gitea_from_conda
+    from_conda gitea 'gitea=1.25'
+    from_conda ipfs 'kubo=0.40'
     web_tools
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do
         if ! command -v "${tool%@*}" >/dev/null; then

@@ -60,3 +60,4 @@ pub mod sync;
 pub mod sys;
 pub mod text_file;
 pub mod timeouts;
+pub mod volume_limits;

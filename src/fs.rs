@@ -152,6 +152,8 @@ pub struct SetAttr {
     pub gid: Option<u32>,
     /// Size in bytes.
     pub size: Option<u64>,
+    /// Whether the call names a path, not an open file.
+    pub is_by_path: bool,
     /// Access time.
     pub atime: Option<i64>,
     /// Modification time.
@@ -262,6 +264,10 @@ impl VolumeFs {
         self.check_inode_writable(ino)?;
         self.with_rerouting(ino, || match self.is_local(ino) {
             true => self.local_setattr(ino, set),
+            false if set.size.is_some() => self
+                .volume
+                .limits()
+                .with_room(|| self.table_setattr(ino, set)),
             false => self.table_setattr(ino, set),
         })
     }
@@ -274,6 +280,11 @@ impl VolumeFs {
         };
         table.detect_writes(ino);
         if let Some(len) = set.size {
+            // A program that has the file open for writing was checked when it opened the file.
+            let inode = table.inode(ino)?;
+            if set.is_by_path || inode.writers == 0 {
+                self.volume.limits().check_overwrite(inode)?;
+            }
             self.resize(&mut table, ino, len, prepared)?;
         }
         let mode = set.mode.map(|mode| mode & 0o7777);
@@ -318,12 +329,19 @@ impl VolumeFs {
         self.volume.invalidate_mounts(Some(self.mount), stale);
     }
 
-    /// Returns the statistics of the file system that stores the volume.
+    /// Returns the statistics of the file system that stores the volume's content, or its quota.
     ///
     /// # Errors
     /// Fails if `statvfs` fails.
     pub fn statfs(&self) -> FsResult<rustix::fs::StatVfs> {
-        Ok(rustix::fs::statvfs(self.volume.dir()).map_err(std::io::Error::from)?)
+        let mut disk =
+            rustix::fs::statvfs(self.volume.content_dir()).map_err(std::io::Error::from)?;
+        if let Some((quota, room)) = self.volume.limits().measure_room()? {
+            let block = disk.f_frsize.max(1);
+            (disk.f_blocks, disk.f_bfree) = (quota.div_ceil(block), room.div_ceil(block));
+            disk.f_bavail = disk.f_bavail.min(disk.f_bfree);
+        }
+        Ok(disk)
     }
 
     /// Implements [`VolumeFs::readlink`] for the inode table.

@@ -15,6 +15,7 @@ pub(crate) mod inventory;
 pub(crate) mod leaders;
 pub mod levels;
 pub mod lifecycle;
+pub mod limits;
 pub mod members;
 pub mod messages;
 pub mod mirrors;

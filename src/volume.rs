@@ -45,6 +45,7 @@ mod commit;
 mod compare;
 mod container_check;
 mod containers;
+pub mod content_dir;
 pub mod counters;
 pub mod databases;
 pub mod derive;
@@ -66,6 +67,7 @@ mod journal_trim;
 pub mod large;
 pub mod large_file_list;
 mod level_wait;
+pub mod limits;
 pub mod local;
 pub mod locks;
 pub mod name_change;
@@ -73,6 +75,7 @@ mod names;
 pub mod offline;
 pub mod ordered;
 pub mod overlay_file;
+mod packed;
 mod passthrough;
 pub mod paths;
 mod prehash;
@@ -229,6 +232,9 @@ pub struct Volume {
     local: local::LocalTree,
     ref_files: Arc<RefFiles>,
     leases: Arc<ordered::board::LeaseBoard>,
+    limits: limits::LimitState,
+    /// See [`content_dir`].
+    content_dir: PathBuf,
     /// The latest proposal of each other node that this node has stored as a voter.
     proposals_of_others: Mutex<BTreeMap<NodeId, Oid>>,
     work: SyncSender<WorkerRequest>,
@@ -286,9 +292,12 @@ impl Volume {
         start: VolumeStart,
     ) -> VolumeResult<Arc<Self>> {
         durable::create_dirs(dir)?;
-        durable::create_dirs(&dir.join("overlay"))?;
+
         let repo = Arc::new(BareRepo::create(&dir.join("git"))?);
         let (journal, found) = Journal::open(&dir.join("journal"))?;
+        content_dir::check_recoverable(dir, &found.entries)?;
+        let content_dir = content_dir::locate(dir);
+        durable::create_dirs(&content_dir.join("overlay"))?;
         let (work, inbox) = sync_channel(WORK_QUEUE);
         let random = getrandom::u64().map_err(|e| std::io::Error::other(e.to_string()))?;
         let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;
@@ -332,9 +341,11 @@ impl Volume {
             ref_files,
             leases,
             proposals_of_others: Mutex::default(),
-            blobs: blobs::BlobCache::new(&dir.join("cache"))?,
+            blobs: blobs::BlobCache::new(&content_dir.join("cache"))?,
             large: large::LargeFileState::new(large_above),
-            retained: retained::RetainedFileLog::open(dir.join("away"))?,
+            retained: retained::RetainedFileLog::open(content_dir.join("away"))?,
+            content_dir,
+            limits: limits::LimitState::default(),
             eviction_lock: RwLock::default(),
             expiry: expire::ExpiryState::default(),
             ignore_cache: ignore::IgnoreCache::default(),
@@ -381,6 +392,18 @@ impl Volume {
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.store.dir
+    }
+
+    /// Returns the directory with the content of large files.
+    #[must_use]
+    pub fn content_dir(&self) -> &Path {
+        &self.content_dir
+    }
+
+    /// Returns the quota and the protection.
+    #[must_use]
+    pub fn limits(&self) -> limits::LimitedVolume<'_> {
+        limits::LimitedVolume(self)
     }
 
     /// Returns the git repository.
@@ -666,7 +689,7 @@ impl Volume {
     }
 
     fn overlay_dir(&self) -> PathBuf {
-        self.store.dir.join("overlay")
+        self.content_dir.join("overlay")
     }
 
     fn next_overlay_number(&self) -> u64 {

@@ -300,22 +300,28 @@ fn local_paths_are_reported_and_never_take_a_journal() {
 #[test]
 fn clients_cannot_replace_a_locked_file() {
     let lab = TestCluster::new();
-    let node = ordered_cell(&lab, 1).remove(0);
+    let mut nodes = ordered_cell(&lab, 2);
+    let node = nodes.remove(0);
     node.write("db/file", "old");
     let revision = node.cell().view.expect("a commit");
     node.write("db/file", "new");
     let held = lock(&node.at("db/file"));
-    let put = |path: &str| {
+    let put = |node, path: &str| {
         send(
-            &node,
+            node,
             &format!("/v1/files/cell/db/{path}"),
             &["-X", "PUT", "-d", "put"],
         )
         .0
     };
-    assert_eq!([put("file"), put("other")], [503, 201]);
+    assert_eq!([put(&node, "file"), put(&node, "other")], [503, 201]);
+    // The refusal is no fault of the holder, which therefore gets the next request too.
+    assert_eq!(
+        [put(&nodes[0], "file"), put(&nodes[0], "third")],
+        [503, 201]
+    );
     let restore = ["restore", "--volume", "cell", "db/file", "--at", &revision];
-    assert!(refusal(&node, &restore).contains("in use on this node"));
+    assert!(refusal(&node, &restore).contains("a program holds a lock"));
     assert_eq!(node.read("db/file"), "new");
     held.unlock().expect("unlocked");
     node.cli(&restore);

@@ -159,7 +159,13 @@ impl FaultyCell {
                     std::thread::sleep(Duration::from_secs(1));
                 }
             }
-            Fault::Restart => drop(node.cli(&["node", "restart"])),
+            Fault::Restart => {
+                let output = node.try_cli(&["node", "restart"]);
+                // After the previous fault, a client may still have a file whose changes were set aside.
+                let is_refused = String::from_utf8_lossy(&output.stderr)
+                    .contains("whose lease this node has lost");
+                assert!(output.status.success() || is_refused, "{output:?}");
+            }
         }
     }
 

@@ -147,3 +147,36 @@ fn a_write_ahead_log_serves_one_folder_at_a_time() {
         "4"
     );
 }
+
+#[needs::fuse]
+#[test]
+fn two_logs_of_one_database_get_a_database_each() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    sqlite(
+        &nodes[0].at("app.db"),
+        "pragma journal_mode=wal; create table t(who)",
+    );
+    nodes[0].wait_committed();
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    let stopped = Vec::from_iter(nodes.into_iter().map(RunningNode::stop));
+    let write_alone = |node: RunningNode| {
+        let mut session = SqliteSession::open(&node.at("app.db"));
+        assert_eq!(
+            session.ask(&format!(
+                "insert into t values('{}'); select 1",
+                node.name()
+            )),
+            "1"
+        );
+        drop(session);
+        node.wait_committed();
+        node.stop()
+    };
+    let stopped = Vec::from_iter(stopped.into_iter().map(|it| write_alone(it.start())));
+    let nodes = Vec::from_iter(stopped.into_iter().map(|it| it.start()));
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    for node in &nodes {
+        assert_eq!(read_versions(node), ["n1", "n2"]);
+    }
+}

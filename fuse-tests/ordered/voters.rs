@@ -206,3 +206,27 @@ fn only_the_nodes_of_a_restricted_volume_vote() {
     nodes[1].cli(&["volume", "remove", "private", "--yes"]);
     assert_eq!(voters(&nodes[1]), [""; 0]);
 }
+
+#[needs::fuse]
+#[test]
+fn of_two_concurrent_changes_of_the_voters_one_takes_effect() {
+    let lab = TestCluster::new();
+    let nodes = ordered_cell(&lab, 3);
+    for round in 0..6 {
+        let change = |node: &RunningNode| {
+            node.try_cli(&["order", "--voters", node.name()])
+                .status
+                .success()
+        };
+        let done = std::thread::scope(|scope| {
+            let first = scope.spawn(|| change(&nodes[0]));
+            [change(&nodes[2]), first.join().expect("no panic")]
+        });
+        assert!(done.contains(&true), "round {round}");
+        for node in &nodes {
+            let _held = lock(&node.at("db/file"));
+        }
+        assert_eq!(voters(&nodes[2]).len(), 1);
+        nodes[1].cli(&["order", "--voters", "n1,n2,n3"]);
+    }
+}

@@ -312,6 +312,16 @@ test("the machines page names the voters of ordered directories", async () => {
   cli("laptop", "order", "--off", "--volume", "cell", "ordered");
 });
 
+test("the machines page shows quotas and protection", async () => {
+  cli("laptop", "volume", "quota", "1T");
+  cli("laptop", "volume", "protect");
+  await follow(link("Machines"));
+  await page.getByRole("row", { name: /cell.* of 1\.0 TiB.*Yes/ }).waitFor();
+  await inspect(page, "cell");
+  cli("laptop", "volume", "protect", "--off");
+  cli("laptop", "volume", "quota", "none");
+});
+
 test("machines join by an invitation and by a pairing code", async (t) => {
   /** @type {(name: string, port: number, join: string) => import("node:child_process").ChildProcess} */
   const start = (name, port, join) => {

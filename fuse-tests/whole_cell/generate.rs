@@ -59,6 +59,9 @@ const MOTIFS: &[&str] = &[
      gc A; gc B; | replicas A 1; | voters B self; write-voted C E; | drain B A | leave A; | order B D off",
     "order A D on; write A F ?; write B E small; delete B F; settle; cut-off C; write C E small; write-voted A E;
      settle; purge A F whole | restore C E file previous; write-and-kill A F ?; write B F small",
+    // Limits and a second disk meet merges, purges and departures.
+    "write A F ?; second-disk A | second-disk B; write B E large; settle; | cut-off C; protect A on | quota A full;
+     delete B F; write C G ?; push B E ?; settle; protect B off; quota B none; purge A F whole | leave A",
     // Local files, kills and network cuts.
     "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
     "write-local A; sync A .env ? | sync A never ?",

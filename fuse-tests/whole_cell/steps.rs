@@ -10,6 +10,7 @@ mod copies;
 mod files;
 mod huge_files;
 mod leaders;
+mod limits;
 mod machines;
 mod members;
 mod mirrors;
@@ -66,6 +67,9 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("volumes", "put-restricted", &[Running, SIZE], copies::put_restricted),
     kind("volumes", "remove-volume", &[Running, SIZE], copies::remove_volume),
     kind("volumes", "edit-huge", &[Running], huge_files::write_and_edit),
+    kind("limits", "quota", &[Running, Word(&["full", "1G", "none"])], limits::set_quota),
+    kind("limits", "protect", &[Running, Word(&["on", "off"])], limits::protect),
+    kind("limits", "second-disk", &[Member], limits::add_second_disk),
     kind("retention", "policy", &[Running, POLICY], retention::set_policy),
     kind("retention", "gc", &[Running], retention::collect),
     kind("retention", "pass-month", &[], retention::pass_month),

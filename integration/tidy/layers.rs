@@ -73,6 +73,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("services::messages", ANY_EARLIER),
     layer("services::approval", ANY_EARLIER),
     layer("services::objects", ANY_EARLIER),
+    layer("services::limits", ANY_EARLIER),
     layer("services::inventory", ANY_EARLIER),
     layer("services::copies", ANY_EARLIER),
     layer("services::replication", ANY_EARLIER),

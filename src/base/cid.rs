@@ -1,9 +1,12 @@
-//! Content identifiers: CIDv1 in base32, compatible with IPFS.
+//! Content identifiers: CIDv1 in base32, the notation of IPFS.
 //!
 //! | content | codec | hash |
 //! |---|---|---|
 //! | file content | `raw`, 0x55 | SHA-256, 0x12 |
 //! | git object | `git-raw`, 0x78 | SHA-1, 0x11 |
+//!
+//! A file's id is that of one raw block with all its bytes. `ipfs add --cid-version 1` computes the same id
+//! only for a file that fits into one of its blocks, by default 256 KiB.
 //!
 //! The parser also accepts hexadecimal hashes as printed by `sha256sum` and git.
 //!

@@ -113,6 +113,8 @@ pub struct NodeOptions {
     pub secret: Option<CellSecret>,
     /// The directory in which the volumes are kept as plain files.
     pub checkout: Option<PathBuf>,
+    /// The directory on a second disk for the content of large files.
+    pub content_dir: Option<PathBuf>,
     /// How clients reach the node over SSH.
     pub ssh: SshOptions,
     /// How members reach the node, and each other through it.
@@ -176,6 +178,7 @@ impl ConfigLayer {
             secret,
             secret_file,
             checkout: self.checkout.or(below.checkout),
+            content_dir: self.content_dir.or(below.content_dir),
             ssh_listen: self.ssh_listen.or(below.ssh_listen),
             ssh_socket: self.ssh_socket.or(below.ssh_socket),
             ssh_key: self.ssh_key.or(below.ssh_key),
@@ -253,6 +256,11 @@ impl ConfigLayer {
             secret,
             checkout: checkout
                 .map(|dir| resolve_path("--checkout", dir))
+                .transpose()?,
+            content_dir: self
+                .content_dir
+                .filter(|dir| !dir.as_os_str().is_empty())
+                .map(|dir| resolve_path("--content-dir", dir))
                 .transpose()?,
             ssh,
             reach,

@@ -1,6 +1,6 @@
 //! The free disk space that a node reports to the other members.
 //!
-//! Each report wakes the whole cell, so a report follows only large changes. The logic is pure.
+//! Each report wakes the whole cell, so a report follows only large changes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,17 @@ const LOW_BYTES_MAX: u64 = 10 << 30;
 /// Smaller changes are never reported.
 const STEP_BYTES_MIN: u64 = 64 << 20;
 
-/// The reported state of the disk that holds a node's state directory.
+/// Returns the free and the total bytes of the disk with a path. Blocking.
+///
+/// # Errors
+/// Fails if the path leads nowhere.
+pub fn measure(path: &std::path::Path) -> std::io::Result<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+}
+
+/// The reported state of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The bytes that the node may still write.

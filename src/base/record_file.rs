@@ -5,7 +5,7 @@
 //! and the next append cuts off everything from there. Threads: the owner locks.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -37,27 +37,40 @@ impl<const N: usize> RecordFile<N> {
         magic: [u8; MAGIC_BYTES],
         mut load: impl FnMut(&[u8; N]) -> Option<()>,
     ) -> io::Result<Self> {
-        let bytes = ignore_not_found(std::fs::read(&path))?;
-        if !bytes.is_empty() && !bytes.starts_with(&magic) {
-            let why = format!("{} is damaged or from another version", path.display());
-            return Err(io::Error::other(why));
+        let (mut records, mut ignored) = (0, 0);
+        if let Some(file) = ignore_not_found(File::open(&path).map(Some))? {
+            let (len, mut frame) = (file.metadata()?.len(), vec![0; N + CHECKSUM_BYTES]);
+            let (mut reader, mut start) = (BufReader::with_capacity(64 << 10, file), Vec::new());
+            reader
+                .by_ref()
+                .take(MAGIC_BYTES as u64)
+                .read_to_end(&mut start)?;
+            if len == 0 {
+                // Every write leaves at least the magic.
+                tracing::warn!(path = %path.display(), "the file is empty, so its records are lost");
+            } else if start != magic {
+                let why = format!("{} is damaged or from another version", path.display());
+                return Err(io::Error::other(why));
+            }
+            while offset_of::<N>(records + 1) <= len {
+                reader.read_exact(&mut frame)?;
+                if crc::verify_record(&frame)
+                    .and_then(|it| load(it.try_into().ok()?))
+                    .is_none()
+                {
+                    break;
+                }
+                records += 1;
+            }
+            ignored = len.saturating_sub(offset_of::<N>(records));
         }
-        // Every write leaves at least the magic.
-        if bytes.is_empty() && path.exists() {
-            tracing::warn!(path = %path.display(), "the file is empty, so its records are lost");
-        }
-        let body = bytes.get(MAGIC_BYTES..).unwrap_or_default();
-        let frames = body.chunks(N + CHECKSUM_BYTES);
-        let valid = frames.map_while(|frame| load(crc::verify_record(frame)?.try_into().ok()?));
-        let records = valid.count();
-        let ignored = body.len() - records * (N + CHECKSUM_BYTES);
         if ignored > 0 {
             tracing::warn!(path = %path.display(), bytes = ignored, "ignoring the damaged end of a file");
         }
         Ok(Self {
             path,
             magic,
-            records: records as u64,
+            records,
             is_torn: ignored > 0,
             syncs_appends: true,
         })
@@ -90,7 +103,7 @@ impl<const N: usize> RecordFile<N> {
         if self.records == 0 {
             return self.replace(records);
         }
-        let end = MAGIC_BYTES as u64 + self.records * (N + CHECKSUM_BYTES) as u64;
+        let end = offset_of::<N>(self.records);
         let was_torn = std::mem::replace(&mut self.is_torn, true);
         let file = File::options().write(true).open(&self.path)?;
         if was_torn {
@@ -116,6 +129,29 @@ impl<const N: usize> RecordFile<N> {
         self.is_torn = false;
         Ok(())
     }
+}
+
+/// Reads `count` records of an open record file, from the one at `position` on.
+///
+/// # Errors
+/// If the disk fails, or a record has been damaged since the file was opened.
+pub fn read_records<const N: usize>(
+    file: &File,
+    position: u64,
+    count: usize,
+) -> io::Result<Vec<[u8; N]>> {
+    let mut bytes = vec![0; count * (N + CHECKSUM_BYTES)];
+    file.read_exact_at(&mut bytes, offset_of::<N>(position))?;
+    let records = bytes
+        .chunks(N + CHECKSUM_BYTES)
+        .map(|it| crc::verify_record(it)?.try_into().ok());
+    records
+        .collect::<Option<_>>()
+        .ok_or_else(|| io::Error::other("a record is damaged"))
+}
+
+fn offset_of<const N: usize>(position: u64) -> u64 {
+    MAGIC_BYTES as u64 + position * (N + CHECKSUM_BYTES) as u64
 }
 
 fn encode<const N: usize>(prefix: &[u8], records: &[[u8; N]]) -> Vec<u8> {

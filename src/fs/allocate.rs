@@ -32,7 +32,10 @@ impl VolumeFs {
         self.check_inode_writable(ino)?;
         self.with_rerouting(ino, || match self.is_local(ino) {
             true => self.local_allocate(ino, mode, at, len),
-            false => self.table_allocate(ino, mode, at, len),
+            false => self
+                .volume
+                .limits()
+                .with_room(|| self.table_allocate(ino, mode, at, len)),
         })
     }
 
@@ -75,9 +78,10 @@ impl VolumeFs {
             Some(file) => file.metadata()?.blocks() * 512,
             None => len,
         };
+        self.volume.limits().require_room(end.saturating_sub(len))?;
         // A failing `fallocate` fills the disk first, which would fail the writes of other
         // programs.
-        let disk = self.statfs()?;
+        let disk = rustix::fs::statvfs(self.volume.content_dir()).map_err(io::Error::from)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if disk.f_blocks > 0 && (end - at).saturating_sub(allocated) > free {
             return Err(io::Error::from(Errno::NOSPC).into());

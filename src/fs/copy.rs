@@ -31,7 +31,8 @@ impl VolumeFs {
         if self.is_local(from) || self.is_local(to) {
             return Err(VolumeError::CrossesLocalBorder);
         }
-        if let Some(n) = self.copy_by_reference((from, at), (to, to_at), len)? {
+        let by_reference = || self.copy_by_reference((from, at), (to, to_at), len);
+        if let Some(n) = self.volume.limits().with_room(by_reference)? {
             return Ok(n);
         }
         let len = len.min(REQUEST_MAX);
@@ -78,6 +79,7 @@ impl VolumeFs {
             if at > 0 || len < size || !is_empty || i.removed {
                 return Ok(None);
             }
+            self.volume.limits().charge(|| size)?;
             let patch = JournalPatch::Open {
                 id: i.id(),
                 base: i.shown.versions.iter().map(|v| v.content).collect(),

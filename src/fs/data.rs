@@ -49,7 +49,9 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `ReadOnly`, `IsDir`, or a journal or I/O error, leaving the file unchanged.
     pub fn write(&self, ino: InodeNumber, at: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.with_rerouting(ino, || self.write_or_append(ino, at, false, bytes))
+        self.volume
+            .limits()
+            .with_room(|| self.with_rerouting(ino, || self.write_or_append(ino, at, false, bytes)))
     }
 
     /// Writes bytes at the end of the file, which this mount's kernel expects at `expected`.
@@ -57,7 +59,9 @@ impl VolumeFs {
     /// # Errors
     /// The same as [`VolumeFs::write`].
     pub fn append(&self, ino: InodeNumber, expected: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.with_rerouting(ino, || self.write_or_append(ino, expected, true, bytes))
+        self.volume.limits().with_room(|| {
+            self.with_rerouting(ino, || self.write_or_append(ino, expected, true, bytes))
+        })
     }
 
     fn write_or_append(
@@ -270,6 +274,11 @@ impl VolumeFs {
         let i = table.inode(ino)?;
         if i.kind != FileKind::File {
             return Err(VolumeError::IsDir);
+        }
+        if !i.removed {
+            self.volume
+                .limits()
+                .charge(|| end.saturating_sub(i.data.len()))?;
         }
         if i.passthrough.is_some() {
             // The binding covers every write to a passthrough file.

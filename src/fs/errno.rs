@@ -1,6 +1,7 @@
 //! The single mapping from volume errors to errno values.
 
 use crate::base::name::InvalidName;
+use crate::base::volume_limits::LimitRefusal;
 use crate::model::lease::LeaseRefusal;
 use crate::storage::journal::JournalError;
 use crate::volume::error::VolumeError;
@@ -18,8 +19,11 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::XattrLimit => libc::ENOSPC,
         VolumeError::CrossesLocalBorder | VolumeError::CrossesOrderedBorder => libc::EXDEV,
         VolumeError::Lease(LeaseRefusal::Unavailable(_)) => libc::EROFS,
-        VolumeError::Lease(LeaseRefusal::InUse(_)) | VolumeError::BreaksOrder(_) => libc::EBUSY,
+        VolumeError::Lease(LeaseRefusal::InUse(_) | LeaseRefusal::FileLocked)
+        | VolumeError::BreaksOrder(_) => libc::EBUSY,
         VolumeError::TooManyLocks => libc::ENOLCK,
+        VolumeError::Limit(LimitRefusal::OverQuota(_)) => libc::EDQUOT,
+        VolumeError::Limit(LimitRefusal::Protected(_)) => libc::EPERM,
         VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,

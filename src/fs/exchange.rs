@@ -42,6 +42,7 @@ impl VolumeFs {
         if is_inside(&table, to.0, one) || is_inside(&table, from.0, other) {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
+        self.volume.limits().require_unprotected(to.1)?;
         let now = clock::now_ns();
         let forth = self.move_changes(&mut table, (one, None), to)?;
         let back = self.move_changes(&mut table, (other, None), from)?;

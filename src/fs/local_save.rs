@@ -195,6 +195,7 @@ impl VolumeFs {
         if is_tied || !can_become_local(inode) {
             return Err(VolumeError::CrossesLocalBorder);
         }
+        self.volume.limits().check_move(&table, inode)?;
         let stat = self.stat_of(inode);
         let attr = InodeAttr {
             uid: Some(stat.uid),

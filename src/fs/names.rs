@@ -78,6 +78,7 @@ impl VolumeFs {
             }
             _ => {}
         }
+        self.volume.limits().require_unprotected(at.1)?;
         let notice = self.remove_name(&mut table, ino, at)?;
         let stale = [stale_entry(at), CacheInvalidation::Attr { ino }];
         self.finish_change(table, stale.into_iter().chain(notice));

@@ -73,6 +73,9 @@ impl VolumeFs {
             if !i.kind.has_bytes() {
                 return Err(VolumeError::Invalid("cannot open a special file"));
             }
+            if access.write {
+                self.volume.limits().check_overwrite(i)?;
+            }
             match self.choose_open_strategy(i, access, &ready) {
                 OpenStrategy::Cached => {
                     count_open(i, access.write);
@@ -83,7 +86,7 @@ impl VolumeFs {
                     });
                 }
                 OpenStrategy::Passthrough(s) => {
-                    let is_supervised = access.write && xattr::is_privileged(i);
+                    let is_supervised = access.write && self.must_see_writes(i);
                     let entry = self.open_passthrough(&mut table, ino, access.write, &s)?;
                     drop(table);
                     if let Some(n) = entry
@@ -151,6 +154,11 @@ impl VolumeFs {
         }
     }
 
+    /// A write must clear set-id bits and capabilities, and stay within a quota.
+    fn must_see_writes(&self, i: &VolumeInode) -> bool {
+        xattr::is_privileged(i) || self.volume.limits().current().quota.is_some()
+    }
+
     /// Chooses between cached and passthrough I/O. The choice is fixed while the file is open.
     fn choose_open_strategy(
         &self,
@@ -159,8 +167,8 @@ impl VolumeFs {
         ready: &PreparedOverlay,
     ) -> OpenStrategy {
         let is_open = i.opens > 0;
-        // A write must clear set-id bits and capabilities, so the daemon has to see the write.
-        let passthrough = access.passthrough && !(access.write && xattr::is_privileged(i));
+
+        let passthrough = access.passthrough && !(access.write && self.must_see_writes(i));
         let plain = i.kind == FileKind::File && !(i.removed && i.passthrough.is_none());
         let use_overlay = |s: &Arc<OverlayFile>, is_bound: bool| {
             let is_ready = !access.write || !s.needs_thaw() && (is_bound || ready.is_synced(s));

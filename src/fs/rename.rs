@@ -156,9 +156,18 @@ impl VolumeFs {
         if is_dir && is_inside(table, op.to.0, op.moved) {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
+        let limits = self.volume.limits();
+        limits.check_move(table, table.inode(op.moved)?)?;
+        // An editor would go on to write a new file under the old name.
+        if limits.current().is_protected
+            && save::is_backup_name(op.from.1.as_bytes(), op.to.1.as_bytes())
+        {
+            limits.require_unprotected(op.from.1)?;
+        }
         let Some(target) = op.target else {
             return Ok(());
         };
+        limits.check_overwrite(table.inode(target)?)?;
         match (is_dir, table.inode(target)?.kind == FileKind::Dir) {
             (true, false) => Err(VolumeError::NotDir),
             (false, true) => Err(VolumeError::IsDir),

@@ -27,6 +27,7 @@ mod kv;
 mod large_files;
 mod leave;
 mod levels;
+mod limits;
 mod logging;
 mod maintenance;
 mod members;

@@ -203,7 +203,7 @@ impl Filesystem for FuseAdapter {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -221,6 +221,7 @@ impl Filesystem for FuseAdapter {
             uid,
             gid,
             size,
+            is_by_path: fh.is_none(),
             atime: atime.map(ns),
             mtime: mtime.filter(|_| !by_size).map(ns),
         };

@@ -114,6 +114,9 @@ pub enum LfsRefusal {
     /// The disk is full.
     #[error("the disk of this node is full")]
     Full,
+    /// The upload does not fit into the quota of the volume.
+    #[error("{0}")]
+    OverQuota(String),
     /// A temporary failure. The client should retry.
     #[error("{0}")]
     Busy(String),
@@ -136,6 +139,16 @@ pub trait LfsHost: Send + Sync + 'static {
     /// Returns the gateway's private directory for a volume, on the same file system as the
     /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
     async fn dir(&self, volume: &VolumeName, create: bool) -> LfsResult<PathBuf>;
+
+    /// Returns the volume's git-lfs directory on the disk of its content, if that is another disk.
+    fn content_dir(&self, _volume: &VolumeName) -> Option<PathBuf> {
+        None
+    }
+
+    /// Fails if an upload of this size would exceed the volume's quota.
+    async fn check_room(&self, _volume: &VolumeName, _size: u64) -> LfsResult<()> {
+        Ok(())
+    }
 
     /// Returns the availability of `ids`, in order. With `proven`, an object counts only if the
     /// SHA-256 of the whole content was verified. Uploads need the proof because the client skips

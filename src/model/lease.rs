@@ -55,6 +55,9 @@ pub enum LeaseRefusal {
     /// The named node has locks in the directory. Nothing was changed.
     #[error("the ordered directory is in use on {0}")]
     InUse(String),
+    /// A client may not replace a file that a program has locked. Nothing was changed.
+    #[error("a program holds a lock on a file that this would change")]
+    FileLocked,
     /// The change is on this node, and will be accepted or set aside later.
     #[error("the voters have not accepted the change, which may or may not take effect: {0}")]
     Unconfirmed(String),

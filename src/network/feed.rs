@@ -38,6 +38,16 @@ impl FeedCursor {
     /// The most bytes of an encoded cursor.
     pub(crate) const BYTES_MAX: usize = 20;
 
+    /// Returns a position in the run of a writer that keeps its entries outside a [`FeedLog`].
+    pub(crate) fn new(run: u64, position: usize) -> Self {
+        Self { run, position }
+    }
+
+    /// Returns the position, or the beginning for a cursor of another run.
+    pub(crate) fn position_in(self, run: u64) -> usize {
+        if self.run == run { self.position } else { 0 }
+    }
+
     /// Returns whether no entry precedes the cursor.
     pub(crate) fn is_at_start(self) -> bool {
         self.position == 0
@@ -92,11 +102,7 @@ impl<T: Clone> FeedLog<T> {
     /// Returns up to `most` entries after a cursor. A cursor of another run starts at the beginning.
     pub(crate) fn page_after(&self, cursor: FeedCursor, most: usize) -> FeedPage<T> {
         let (run, len) = (self.run, self.entries.len());
-        let start = if cursor.run == run {
-            cursor.position.min(len)
-        } else {
-            0
-        };
+        let start = cursor.position_in(run).min(len);
         let position = len.min(start + most);
         FeedPage {
             entries: self.entries[start..position].to_vec(),

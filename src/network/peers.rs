@@ -251,6 +251,12 @@ impl PeerNetwork {
         link.map_or_else(|| self.core.demand.is_available(peer), |it| it.can_resume)
     }
 
+    /// Returns whether a member has a link, and knows neither ordered directories nor limits of volumes.
+    #[must_use]
+    pub fn is_linked_to_older_release(&self, peer: NodeId) -> bool {
+        self.core.link(peer).is_some_and(|it| !it.knows_ordering)
+    }
+
     /// Returns how hard to compress for a member, by the present speed of the link.
     #[must_use]
     pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {

@@ -10,7 +10,9 @@ use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
 use super::{NodeInner, VolumeName, restart};
+use crate::base::config::KeepPolicy;
 use crate::base::config::NodeOptions;
+use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
@@ -27,6 +29,7 @@ use crate::interfaces::web::WebGateway;
 use crate::network::peers::{NodeKey, PeerConfig, PeerNetwork};
 use crate::services::blocking::Blocking;
 use crate::services::volumes::MountedFolders as _;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::services::wiring::{ServiceInputs, Services};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
@@ -75,6 +78,7 @@ async fn serve(
 ) -> CommandResult<()> {
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     let port = HttpPort::bind(&options).await?;
+    use_content_disk(&mut options, key.node(), readiness)?;
     // With port 0, peers use the UDP port of the number that TCP got.
     let bound = port.listener.local_addr().map_err(CommandError::bug)?;
     options.listen.set_port(bound.port());
@@ -145,6 +149,26 @@ async fn serve(
         std::fs::remove_dir_all(node.options.state.join("cell"))?;
     }
     result
+}
+
+/// Applies `--content-dir`. Without its disk, a node must not fill the other one.
+fn use_content_disk(
+    options: &mut NodeOptions,
+    node: NodeId,
+    readiness: &ReadinessReporter,
+) -> CommandResult<()> {
+    let (disk, flag) = (ContentDisk(&options.state), options.content_dir.as_deref());
+    if !crate::control::restart::takes_over() {
+        disk.prepare(flag, node, &|text| readiness.note(text))?;
+    } else if flag.is_some() && disk.status().is_none() {
+        readiness.note("--content-dir applies once the node is stopped and started again");
+    }
+    if let Some(why) = disk.status().and_then(|it| it.describe_absence()) {
+        tracing::error!("{why}");
+        readiness.note(why);
+        options.keep = KeepPolicy::None;
+    }
+    Ok(())
 }
 
 /// The TCP port. It is bound first, so that a wrong address or certificate costs no ticket.

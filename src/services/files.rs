@@ -55,6 +55,7 @@ pub(crate) use self::operation::{
     PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt,
 };
 pub(crate) use self::store::FilesStore;
+use self::upload::UploadRoom;
 pub(crate) use self::upload::{ReceivedBody, UploadSource};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
@@ -146,6 +147,27 @@ impl Files {
         let client = (&call.credentials, AccessRights::Write);
         self.check_scope(client, &call.volume, [path])?;
         self.backend.check_write(call.demand.level)
+    }
+
+    /// Fails if a file is protected. Only for a path that the client may write.
+    pub(crate) async fn check_overwrite(
+        &self,
+        call: &mut FilesCall,
+        path: VolumePath,
+    ) -> FilesResult<()> {
+        let (edit, conditions) = (
+            crate::fs::by_path::PathEdit::Write(Default::default()),
+            Default::default(),
+        );
+        let change = crate::fs::by_path::PathChange {
+            path,
+            edit,
+            conditions,
+        };
+        self.backend
+            .measure_room(&call.volume, &[change])
+            .await
+            .map(drop)
     }
 
     /// Returns whether a path lies in an ordered directory. Only for a path that the client may write.
@@ -244,7 +266,21 @@ impl Files {
         {
             self.backend.check_conditions(&call.volume, changes).await?;
         }
-        let mut bodies = self.receive_all(&call.volume, &parts, source).await?;
+        let room = match &operation {
+            // A repeated request must get its first answer.
+            _ if !source.is_long() || call.request_id.is_some() && lease.is_some() => {
+                UploadRoom::default()
+            }
+            _ if !parts.iter().any(|part| part.has_content) => UploadRoom::default(),
+            WriteOperation::Paths(changes) => {
+                self.backend.measure_room(&call.volume, changes).await?
+            }
+            _ => self.backend.measure_room(&call.volume, &[]).await?,
+        };
+        room.take(source.stated_len().unwrap_or(0))?;
+        let mut bodies = self
+            .receive_all((&call.volume, room), &parts, source)
+            .await?;
         for (part, body) in parts.iter().zip(&bodies) {
             let proposal = part.proposal(&call.volume, &grant.name);
             let body = part.has_content.then_some(body);
@@ -268,7 +304,7 @@ impl Files {
             };
             let answer: FilesResult<WriteReceipt> = leader.ask(call, forwarded, &sent).await;
             if let Some(lease) =
-                lease.filter(|_| !matches!(answer, Ok(_) | Err(FilesError::Path(_))))
+                lease.filter(|_| answer.as_ref().is_err_and(FilesError::is_fault_of_node))
             {
                 self.backend.doubt_holder(lease);
             }
@@ -303,7 +339,7 @@ impl Files {
     /// Returns a body for each change, which is empty unless the change has content.
     async fn receive_all(
         &self,
-        volume: &VolumeName,
+        (volume, mut room): (&VolumeName, UploadRoom),
         parts: &[WritePart<'_>],
         source: &mut dyn UploadSource,
     ) -> FilesResult<Vec<ReceivedBody>> {
@@ -316,7 +352,7 @@ impl Files {
             };
             let body = match part.has_content.then(|| source.take_whole()) {
                 Some(Some(whole)) => whole,
-                Some(None) => ReceivedBody::receive(source, create_file).await?,
+                Some(None) => ReceivedBody::receive((source, room), create_file).await?,
                 None => ReceivedBody::default(),
             };
             if body.size() <= LARGE_FILE_THRESHOLD {
@@ -325,6 +361,7 @@ impl Files {
             if small_bytes > error::BATCH_BYTES_MAX {
                 return Err(FilesError::BatchTooLarge);
             }
+            room = room.take(body.size())?;
             bodies.push(body);
         }
         Ok(bodies)

@@ -40,6 +40,7 @@ use crate::services::replication::ReplicationService;
 use crate::services::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
 use crate::services::retention::clocks::ClockWatch;
 use crate::services::roles::RoleService;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::services::volumes::{MountedFolders, VolumeService};
 
 /// Reasons in one report.
@@ -139,6 +140,8 @@ impl HealthService {
                 .into_iter()
                 .map(|why| reason(Yellow, "ordering-blocked", why)),
         );
+        let absence = ContentDisk(&self.options.state).require_presence().err();
+        reasons.extend(absence.map(|it| reason(Yellow, "content-disk-missing", it.what)));
         let damaged = self.scrub.describe_damaged_packs().into_iter();
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
         if let count @ 1.. = self.placement.count_overdue() {

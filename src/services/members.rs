@@ -24,6 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::state_keys::SETTINGS_KEY;
 use crate::base::config::NodeOptions;
+use crate::base::disk_space;
 use crate::base::id::NodeId;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
@@ -208,11 +209,10 @@ impl MemberService {
         members.any(|it| it.node == peer && it.version.as_deref() == Some("0.1.0"))
     }
 
-    /// Returns the free and the total bytes of the disk with the state directory. Blocking.
+    /// Returns the free and the total bytes of the disk that takes the content of large files. Blocking.
     pub(crate) fn measure_disk(&self) -> io::Result<(u64, u64)> {
-        let disk = rustix::fs::statvfs(self.options.state.as_path())?;
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+        let second = self.options.state.join(crate::volume::content_dir::LINK);
+        disk_space::measure(&second).or_else(|_| disk_space::measure(&self.options.state))
     }
 
     /// See [`PeerNetwork::gathering_time`].

@@ -33,6 +33,7 @@ use crate::services::members::MemberService;
 use crate::services::volumes::VolumeService;
 use crate::services::volumes::large_file_index::{LargeFileIndex, LargeFileIndexError, head_id};
 use crate::storage::chunk::Sha256;
+use crate::volume::limits::QuotaReservation;
 use crate::volume::{Volume, VolumeResult};
 
 /// The gossip key with the end of a node's catalog.
@@ -92,6 +93,17 @@ impl ObjectService {
             .await
     }
 
+    /// Sets room aside in the volume's quota until an object is in the catalog.
+    pub(crate) async fn reserve_room(
+        &self,
+        volume: &Arc<Volume>,
+        bytes: u64,
+    ) -> VolumeResult<QuotaReservation> {
+        let volume = volume.clone();
+        let reserved = tokio::task::spawn_blocking(move || volume.limits().reserve(bytes));
+        reserved.await.map_err(io::Error::other)?
+    }
+
     /// Durably enters the addition or deletion of an object into the catalog.
     pub(crate) async fn record_object(
         self: &Arc<Self>,
@@ -109,7 +121,7 @@ impl ObjectService {
 
     /// Fails if the object was deleted.
     fn check_not_deleted(&self, volume: &Volume, sha256: Sha256) -> CommandResult<()> {
-        let entry = self.catalog.entry(volume.name(), &sha256.0);
+        let entry = self.catalog.entry(volume.name(), &sha256.0)?;
         if entry.is_some_and(|entry| entry.fate == ObjectFate::Deleted) {
             let id = Cid::File(sha256.0);
             let what = format!("{id} was deleted from volume {}", volume.name());
@@ -137,7 +149,7 @@ impl ObjectService {
         volume: &Arc<Volume>,
         mut visit: impl FnMut(CatalogEntry, Option<Oid>),
     ) -> VolumeResult<()> {
-        let mut batch = self.catalog.batch_after(volume.name(), None);
+        let mut batch = self.catalog.batch_after(volume.name(), None)?;
         while let Some(last) = batch.last().map(|it| it.sha256) {
             let index = self.volumes.large_file_index(volume);
             let index = index.map_err(io::Error::other)?;
@@ -147,7 +159,7 @@ impl ObjectService {
                     index.head(&Sha256(entry.sha256)).map(|it| head_id(&it)),
                 );
             }
-            batch = self.catalog.batch_after(volume.name(), Some(last));
+            batch = self.catalog.batch_after(volume.name(), Some(last))?;
         }
         Ok(())
     }

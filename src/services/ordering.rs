@@ -198,7 +198,23 @@ impl OrderingService {
                 }
             }
         };
-        tokio::join!(follow, self.group.run(), self.courier.admit_accepted());
+        let settle = async {
+            let mut settings = self.settings.watch();
+            loop {
+                settings.mark_unchanged();
+                jobs::try_round("cannot list this node as a voter", self.settle_own_vote()).await;
+                match self.config() {
+                    Some(_) => tokio::time::sleep(CHECK_INTERVAL).await,
+                    None => drop(settings.changed().await),
+                }
+            }
+        };
+        tokio::join!(
+            follow,
+            settle,
+            self.group.run(),
+            self.courier.admit_accepted()
+        );
     }
 
     /// Like [`Self::step_down`], for a node that stops in any case.

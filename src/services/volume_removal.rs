@@ -9,7 +9,7 @@
 //!
 //! Tasks: one job, which sleeps until the settings change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -142,10 +142,10 @@ impl VolumeRemover {
         Ok(())
     }
 
-    fn read_content(&self, volume: &Volume) -> VolumeContent {
+    fn read_content(&self, volume: &Volume) -> std::io::Result<VolumeContent> {
         let (mut hasher, mut last) = (blake3::Hasher::new(), None);
         loop {
-            let batch = self.objects.catalog.batch_after(volume.name(), last);
+            let batch = self.objects.catalog.batch_after(volume.name(), last)?;
             for entry in &batch {
                 last = Some(entry.sha256);
                 hasher.update(&entry.sha256);
@@ -155,11 +155,11 @@ impl VolumeRemover {
             }
         }
         let seen = volume.view().seen().into_iter();
-        VolumeContent {
+        Ok(VolumeContent {
             commits: seen.map(|(branch, seq)| Dot { branch, seq }).collect(),
             objects: last.map(|_| hasher.finalize().to_string()),
             removers: vec![self.members.id()],
-        }
+        })
     }
 
     /// Returns whether this node stores large content that no commit and no object names.
@@ -187,7 +187,9 @@ impl VolumeRemover {
             self.check_unused(id).is_ok()
                 && it.dirty() == 0
                 && (is_remover || !has_own_files(it))
-                && self.read_content(it).is_within(&given_up)
+                && self
+                    .read_content(it)
+                    .is_ok_and(|it| it.is_within(&given_up))
         };
         Ok(may_go(volume)
             && (is_remover || !self.has_loose_uploads(volume)?)
@@ -238,6 +240,9 @@ impl VolumeRemover {
                 .hint("delete its files, or erase them for good: cellfs volume purge"));
         }
         let volume = self.volumes.require(Some(id.clone()))?;
+        volume
+            .limits()
+            .require_unprotected(format!("volume {name}"))?;
         self.check_unused(&id)?;
         if self.mirrors.has_mirror(&id) {
             let what = format!("volume {name} has a mirror");
@@ -248,7 +253,11 @@ impl VolumeRemover {
         self.volumes.require_current_members("remove a volume")?;
         let measure = self.blocking(move |this| {
             volume.flush_all()?;
-            Ok((this.read_content(&volume), measure_directory(volume.dir())))
+            let places = BTreeSet::from([volume.dir(), volume.content_dir()]);
+            Ok((
+                this.read_content(&volume)?,
+                places.into_iter().map(measure_directory).sum::<u64>(),
+            ))
         });
         let (mut content, bytes) = measure.await?;
         let mut nodes = Vec::from_iter(

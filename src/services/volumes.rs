@@ -5,6 +5,7 @@
 
 mod attribute_warnings;
 pub mod commands;
+pub mod content_disk;
 mod created;
 pub mod git_setup;
 pub(crate) mod large_file_index;
@@ -344,6 +345,8 @@ impl VolumeService {
         id: &VolumeName,
         may_go: impl Fn(&Volume) -> bool,
     ) -> CommandResult<bool> {
+        let disk = content_disk::ContentDisk(&self.options.state);
+        disk.require_presence()?;
         let guard = lock(&self.state.opening);
         let closed = write_lock(&self.state.volumes).remove(id);
         if let Some(volume) = closed {
@@ -355,6 +358,7 @@ impl VolumeService {
             }
         }
         if !self.dir().join(id.as_str()).exists() {
+            disk.remove_volume(id)?;
             return Ok(true);
         }
         // After a crash, half a volume must not be opened.
@@ -365,6 +369,7 @@ impl VolumeService {
         drop(guard);
         self.open_failures().remove(id);
         std::fs::remove_dir_all(trash)?;
+        disk.remove_volume(id)?;
         Ok(true)
     }
 

@@ -55,6 +55,7 @@ use crate::services::inventory::InventoryService;
 use crate::services::leaders::LeaderService;
 use crate::services::levels::LevelService;
 use crate::services::levels::confirm::SyncWaiter;
+use crate::services::limits::LimitService;
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::VERSION_KEY;
 use crate::services::messages::MessageService;
@@ -79,6 +80,7 @@ use crate::services::roles::tags::NodeTags;
 use crate::services::settings::{SettingsService, SettingsStore};
 use crate::services::tokens::{AccessTokens, TokenService};
 use crate::services::volume_removal::VolumeRemover;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::services::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::services::{events, mirrors, replication, settings};
 use crate::volume::preview_table::FilePreview;
@@ -110,6 +112,7 @@ pub(crate) struct Services {
     pub(crate) messages: Arc<MessageService>,
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) objects: Arc<ObjectService>,
+    limits: Arc<LimitService>,
     pub(crate) inventory: Arc<InventoryService>,
     pub(crate) keep: Arc<KeepService>,
     pub(crate) promises: Arc<PromiseService>,
@@ -196,6 +199,7 @@ impl Services {
             let objects = service!(ObjectService [
                 members, volumes
             ] catalog, sync: Default::default());
+            let limits = service!(LimitService [members, settings, volumes, objects]);
             let inventory = service!(InventoryService [
                 settings, objects
             ] state: Default::default());
@@ -325,6 +329,7 @@ impl Services {
                 messages,
                 approval,
                 objects,
+                limits,
                 inventory,
                 keep,
                 promises,
@@ -382,6 +387,7 @@ impl Services {
         self.tokens.serve_commands(&mut table);
         self.messages.serve_commands(&mut table);
         self.objects.serve_commands(&mut table);
+        self.limits.serve_commands(&mut table);
         self.placement.serve_commands(&mut table);
         self.scrub.serve_commands(&mut table);
         self.ordering.serve_commands(&mut table);
@@ -473,6 +479,9 @@ impl VolumeWiring for Services {
             true => VolumeStart::TakeOver,
             false => VolumeStart::Recover,
         };
+        if start == VolumeStart::Recover {
+            ContentDisk(&self.options.state).place_volume(dir, &mut drop)?;
+        }
         let listener = Arc::new(CommitForwarder(self.me.clone()));
         let volume = Volume::open(
             dir,
@@ -482,6 +491,7 @@ impl VolumeWiring for Services {
             LARGE_FILE_THRESHOLD,
             start,
         )?;
+        self.limits.attach(&volume);
         if let Err(error) = self.ordering.attach(&volume) {
             // A later attempt must not find the worker still writing the journal.
             volume.stop()?;

@@ -30,6 +30,8 @@ pub const CHUNK_BYTES_MIN: u32 = 64 << 10;
 pub const CHUNK_BYTES_TARGET: u32 = 256 << 10;
 /// Maximum chunk size.
 pub const CHUNK_BYTES_MAX: u32 = 1 << 20;
+/// Files up to this size stay in packs. A container costs two files and several syncs.
+pub const PACKED_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of a chunked file.
 pub const FILE_BYTES_MAX: u64 = 1 << 40;
 

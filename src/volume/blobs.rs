@@ -24,6 +24,7 @@ use crate::base::descriptors::{cache_capacity, open_with_eviction};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::model::FileKind;
+use crate::storage::chunk::PACKED_BYTES_MAX;
 use crate::storage::chunk::patch;
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 
@@ -372,7 +373,9 @@ impl Volume {
         };
         let (id, len) = (i.shown.blob, s.len());
         let chunked = i.shown.kind == FileKind::Large;
-        if chunked && !s.is_frozen() {
+        if chunked && len <= PACKED_BYTES_MAX {
+            lock(&self.large.superseded).remove(&ino);
+        } else if chunked && !s.is_frozen() {
             self.queue_container_candidate(ino);
             return;
         }

@@ -33,7 +33,7 @@ use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::model::record::model::FileKind;
 use crate::storage::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
-use crate::storage::chunk::{ChunkedFile, Sha256, manifest};
+use crate::storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, Sha256, manifest};
 
 /// Idle time after which a modified copy becomes a container.
 const CONTAIN_AFTER: Duration = match cfg!(test) {
@@ -47,8 +47,9 @@ impl Volume {
     /// Returns whether content without writers becomes a container at commit time. Only new files
     /// qualify, because a repeatedly rewritten file would be moved on every write.
     pub(super) fn qualifies_as_container(&self, kind: FileKind, data: &InodeContent) -> bool {
-        let is_plain =
-            |s: &Arc<OverlayFile>| !s.is_derived() && !s.is_watched() && !s.has_reservation();
+        let is_plain = |s: &Arc<OverlayFile>| {
+            s.len() > PACKED_BYTES_MAX && !s.is_derived() && !s.is_watched() && !s.has_reservation()
+        };
         data.overlay()
             .is_some_and(|s| self.is_large(kind, None, data) && is_plain(s))
     }
@@ -143,7 +144,9 @@ impl Volume {
             return Ok(());
         }
         let busy = || io::Error::from(ErrorKind::ResourceBusy);
-        let container = self.dir().join(format!("chunks/containers/{sha256}.data"));
+        let container = self
+            .content_dir()
+            .join(format!("chunks/containers/{sha256}.data"));
         if_present(fs::hard_link(container, s.path()))?.ok_or_else(busy)?;
         let (named, had) = (fs::metadata(s.path())?, s.metadata()?);
         if (named.dev(), named.ino()) != (had.dev(), had.ino()) {

@@ -71,6 +71,9 @@ pub enum VolumeError {
     /// A commit breaks a rule of ordered directories, as the text says.
     #[error("{0}")]
     BreaksOrder(String),
+    /// The quota or the protection of the volume forbids the change.
+    #[error("{0}; {hint}", hint = .0.hint())]
+    Limit(#[from] crate::base::volume_limits::LimitRefusal),
     /// The node cannot keep a further lock.
     #[error("no locks are available")]
     TooManyLocks,
@@ -156,6 +159,7 @@ impl VolumeError {
             Self::Stopped => Self::Stopped,
             Self::ReadOnly => Self::ReadOnly,
             Self::Busy(why) => Self::Busy(why),
+            Self::Limit(refusal) => Self::Limit(refusal.clone()),
             Self::Lease(refusal) => Self::Lease(refusal.clone()),
             Self::BreaksOrder(why) => Self::BreaksOrder(why.clone()),
             Self::NeedsLeases(leases) => Self::NeedsLeases(leases.clone()),

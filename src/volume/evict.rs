@@ -54,6 +54,7 @@ impl Volume {
         }
         // Not on the worker, where commits would wait for the chunks of running downloads.
         if !gone.is_empty() {
+            self.chunks()?.reclaim()?;
             self.chunks()?.flush()?;
         }
         Ok(gone)
@@ -145,7 +146,8 @@ impl Volume {
     ) -> VolumeResult<()> {
         self.remove_container(g, evictable)?;
         let gone = g.chunks.iter().filter(|id| evictable.contains(id));
-        self.chunks()?.remove(&Vec::from_iter(gone.copied()))?;
+        self.chunks()?
+            .remove_without_compacting(&Vec::from_iter(gone.copied()));
         Ok(())
     }
 

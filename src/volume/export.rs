@@ -57,7 +57,7 @@ const INDEX_FILE: &str = "exports";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
 /// The lengths that a git-lfs pointer can have.
-const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
+pub(super) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 
 /// The export of one volume. Its caches fill on first use. No thread holds two of these locks.
 #[derive(Debug)]

@@ -115,8 +115,19 @@ impl Volume {
         self.repo.refresh();
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;
+        // Only the default branch counts, but other branches must not bring more than fits either.
+        if self.limits().current().quota.is_some() {
+            self.limits()
+                .reserve(self.pushes.measure_other_branches(&updates)?)?;
+        }
         let verdicts = self.ordered().commit_anywhere(move |worker| {
             let _timer = OperationTimer::start(OperationLabel::Volume("push"));
+            let volume = worker.volume;
+            if volume.limits().current().is_protected
+                && let Some(name) = volume.pushes.find_rewritten_ref(&updates)?
+            {
+                volume.limits().require_unprotected(name)?;
+            }
             worker.push_session().push(&updates, atomic)
         })?;
         // The pusher may look at the folder as soon as git returns.

@@ -40,7 +40,7 @@ use crate::storage::chunk::manifest::{
 };
 use crate::storage::chunk::pointer::{self, POINTER_BYTES_MAX};
 use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{self, ChunkId, ChunkedFile, Sha256, cut};
+use crate::storage::chunk::{self, ChunkId, ChunkedFile, PACKED_BYTES_MAX, Sha256, cut};
 use crate::storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 
 /// A threshold that no file reaches.
@@ -68,6 +68,11 @@ pub trait ContentFetcher: Send + Sync {
         range: Range<u64>,
         silence_max: Duration,
     ) -> Result<(), ContentUnavailable>;
+
+    /// Returns the content with a SHA-256 if all of it is on this node. For files that fit into memory.
+    fn read_local(&self, _sha256: &Sha256) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// A file's kind, and the large-file threshold set for the file's path, if any.
@@ -129,6 +134,8 @@ pub(super) struct LargeFileState {
     pub(super) container_candidates: Mutex<BTreeMap<InodeNumber, Instant>>,
     /// Per inode, the versions superseded since the inode was last a container.
     pub(super) superseded: Mutex<BTreeMap<InodeNumber, Vec<Oid>>>,
+    /// The files that the running commit has put into packs.
+    pub(super) unflushed: Mutex<Vec<(Oid, ChunkedFile)>>,
     /// Set when packs may duplicate the chunks of a new container.
     pub(super) has_duplicates: AtomicBool,
     /// Time and cause of recent fetch failures, by manifest head and offset.
@@ -150,6 +157,7 @@ impl LargeFileState {
             provisional: Mutex::default(),
             container_candidates: Mutex::default(),
             superseded: Mutex::default(),
+            unflushed: Mutex::default(),
             has_duplicates: AtomicBool::new(false),
             failed: Mutex::new(LruCache::new(FAILED_MAX)),
             reported_view: Mutex::default(),
@@ -211,7 +219,11 @@ fn affects_other_paths([was, now]: [Option<&Record>; 2]) -> bool {
     let place = |record: Option<&Record>| record.map(|it| (it.name_entry(), it.kind()));
     [was, now].into_iter().flatten().any(|record| {
         let is_dir = record.content.iter().any(|c| c.kind == FileKind::Dir);
-        is_dir && place(was) != place(now)
+        // The files of a new or a deleted directory have changes of their own.
+        is_dir
+            && was.is_some()
+            && now.is_some_and(|it| it.name_entry().is_some())
+            && place(was) != place(now)
             || record.name_entry().is_some_and(|p| is_attributes_file(&p))
     })
 }
@@ -256,7 +268,7 @@ impl Volume {
         if let Some(c) = &*store {
             return Ok(c.clone());
         }
-        let opened = Arc::new(ChunkStore::open(&self.dir().join("chunks"))?);
+        let opened = Arc::new(ChunkStore::open(&self.content_dir().join("chunks"))?);
         *store = Some(opened.clone());
         Ok(opened)
     }
@@ -264,7 +276,7 @@ impl Volume {
     /// Returns whether the chunk store has been created.
     #[must_use]
     pub fn has_chunks(&self) -> bool {
-        lock(&self.large.store).is_some() || self.dir().join("chunks").exists()
+        lock(&self.large.store).is_some() || self.content_dir().join("chunks").exists()
     }
 
     /// Sets the fetcher for missing content. Only the first call has an effect.
@@ -348,7 +360,7 @@ impl Volume {
         Ok(changes)
     }
 
-    /// If `blob` is a git-lfs pointer to a local container, stages the manifest and returns the
+    /// If `blob` is a git-lfs pointer to local content, stages the manifest and returns the
     /// manifest head.
     pub(super) fn resolve_lfs_pointer(
         &self,
@@ -364,10 +376,15 @@ impl Volume {
             return Ok(None);
         };
         let chunks = self.chunks()?;
-        let Some((file, true)) = chunks.container(&sha256)? else {
+        let fetcher = self.large.fetcher.get().filter(|_| len <= PACKED_BYTES_MAX);
+        let chunked_file = if let Some((file, true)) = chunks.container(&sha256)? {
+            cut::chunk_file(&file)?
+        } else if let Some(bytes) = fetcher.and_then(|it| it.read_local(&sha256)) {
+            chunks.flush()?;
+            cut::chunk_bytes_into(&bytes, &mut |_, _| Ok(()))?
+        } else {
             return Ok(None);
         };
-        let chunked_file = cut::chunk_file(&file)?;
         let matches = (chunked_file.sha256, chunked_file.len) == (sha256, len);
         if !matches
             || self.large.threshold == NEVER
@@ -421,6 +438,14 @@ impl Volume {
         match data {
             InodeContent::Blob { id, chunked, .. } if *chunked => {
                 return Ok((FileKind::Large, *id));
+            }
+            InodeContent::Overlay(_) | InodeContent::Memory(_)
+                if self.is_large(kind, threshold, data) && data.len() <= PACKED_BYTES_MAX =>
+            {
+                return Ok((
+                    FileKind::Large,
+                    self.store_packed(stage, &self.snapshot(data)?)?,
+                ));
             }
             InodeContent::Overlay(s) if self.is_large(kind, threshold, data) => {
                 return Ok((FileKind::Large, self.store_and_retain(stage, s, prehashed)?));
@@ -563,7 +588,7 @@ impl Volume {
     }
 
     /// Lists the chunks of a large file from the one at offset `at`. Reads the manifest on demand.
-    pub(super) fn chunks_from(
+    pub(crate) fn chunks_from(
         &self,
         head: &ManifestHead,
         at: u64,

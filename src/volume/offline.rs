@@ -79,7 +79,10 @@ impl OfflineVolume {
         if let Err(error) = recover::hold_journaled_objects(&repo, &journal) {
             damage.push(format!("objects in the journal are unusable: {error}"));
         }
-        let (cache, overlay) = (TrieCache::default(), dir.join("overlay"));
+        let (cache, overlay) = (
+            TrieCache::default(),
+            super::content_dir::locate(dir).join("overlay"),
+        );
         let context = CommitContext {
             objects: repo.clone(),
             cache: &cache,

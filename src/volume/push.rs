@@ -113,6 +113,59 @@ impl PushReceiver {
         Ok(false)
     }
 
+    /// Returns a ref that a push would delete, or move to anything but a descendant.
+    pub(super) fn find_rewritten_ref<'a>(
+        &self,
+        updates: &'a [RequestedRefUpdate],
+    ) -> VolumeResult<Option<&'a str>> {
+        let view = self.store.view();
+        let (table, graph) = (self.store.ref_table(&view)?, self.store.graph(&*view.stage));
+        for update in updates {
+            let is_kept = match (table.visible.get(&update.name), update.new) {
+                _ if update.name == table.default => {
+                    !self.rewrites_default_branch(std::slice::from_ref(update))?
+                }
+                (None, _) => true,
+                (Some(_), None) => false,
+                (Some(old), Some(new)) => {
+                    old.to == new
+                        || update.name.starts_with("refs/heads/")
+                            && graph.is_commit(new)?
+                            && graph.contains(new, &[old.to])?
+                }
+            };
+            if !is_kept {
+                return Ok(Some(&update.name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the bytes of the new files that a push brings to other refs than the default branch.
+    pub(super) fn measure_other_branches(
+        &self,
+        updates: &[RequestedRefUpdate],
+    ) -> VolumeResult<u64> {
+        let (view, repo) = (self.store.view(), &*self.store.repo);
+        let table = self.store.ref_table(&view)?;
+        let (default, others): (Vec<_>, Vec<_>) =
+            updates.iter().partition(|it| it.name == table.default);
+        let new = Vec::from_iter(others.iter().filter_map(|it| it.new));
+        let known = view
+            .contents()
+            .chain(table.visible.values().map(|it| it.to));
+        let have = Vec::from_iter(known.chain(default.iter().filter_map(|it| it.new)));
+        let mut bytes = 0;
+        for id in crate::storage::git::closure::missing(repo, &new, &have)? {
+            bytes += if repo.is_blob(&id)? {
+                repo.size(&id)?
+            } else {
+                0
+            };
+        }
+        Ok(bytes)
+    }
+
     /// Fails if a peer would refuse the pushed objects, which would stop replication for good.
     pub(super) fn check_replicable(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<()> {
         let new: Vec<Oid> = updates.iter().filter_map(|update| update.new).collect();

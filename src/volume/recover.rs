@@ -175,7 +175,8 @@ impl PreviousRunState {
             {
                 let _is_frozen = s.try_freeze();
             }
-            volume.store_content(stage, cut, data, prehashed)
+            let stored = volume.store_content(stage, cut, data, prehashed)?;
+            volume.flush_packed().map(|()| stored)
         };
         self.replay(volume, &volume.store.commit_context(), keep)
     }
@@ -248,7 +249,7 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
 }
 
 /// Returns the numbers of the overlay files still bound at the end of the journal.
-fn bound_overlays(entries: &[(u64, JournalEntry)]) -> Vec<u64> {
+pub(super) fn bound_overlays(entries: &[(u64, JournalEntry)]) -> Vec<u64> {
     let mut out = BTreeSet::new();
     for patch in patches_of(entries) {
         match patch {

@@ -87,6 +87,14 @@ impl RetainedFileLog {
         Ok(Self(Mutex::new(list)))
     }
 
+    /// Takes over the marks of a store whose content has been added. A retained file stays retained.
+    pub(super) fn absorb(&self, other: &Self) -> io::Result<()> {
+        self.set(&other.heads_in(ContentStatus::Retained), RETAINED, |_| true)?;
+        self.set(&other.heads_in(ContentStatus::Cached), CACHED, |was| {
+            was.is_none()
+        })
+    }
+
     fn list(&self) -> MutexGuard<'_, RetainedFileTable> {
         lock(&self.0)
     }
@@ -216,7 +224,11 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error, leaving the state unchanged.
     pub fn mark_retained(&self, head: &Oid) -> VolumeResult<()> {
-        Ok(self.retained.set(&[*head], RETAINED, |_| true)?)
+        self.mark_all_retained(&[*head])
+    }
+
+    pub(super) fn mark_all_retained(&self, heads: &[Oid]) -> VolumeResult<()> {
+        Ok(self.retained.set(heads, RETAINED, |_| true)?)
     }
 }
 

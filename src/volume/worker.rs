@@ -160,6 +160,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                     }
                 }
                 let done = w.admit_and_announce(&all).and_then(|()| volume.removals());
+                volume.limits().note_foreign_change();
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
@@ -312,7 +313,11 @@ impl VolumeWorker<'_> {
         let keep = |stage: &dyn ObjectStore, what, data: &_, prehashed: Option<&_>| {
             volume.store_content(stage, what, data, prehashed)
         };
-        let pin = |blobs: &_| volume.rebind_to_committed(blobs);
+        let pin = |blobs: &_| {
+            volume
+                .flush_packed()
+                .and_then(|()| volume.rebind_to_committed(blobs))
+        };
         let mut context = volume.store.commit_context();
         let proposing = terms.as_ref().map(|terms| ProposingStorage {
             disk: context.disk,
@@ -321,7 +326,9 @@ impl VolumeWorker<'_> {
         if let Some(proposing) = &proposing {
             context.disk = proposing;
         }
-        let mut done = match commit::write_batch(&context, &base, &batch, &keep, &pin) {
+        let mut done = match volume
+            .with_packed(|| commit::write_batch(&context, &base, &batch, &keep, &pin))
+        {
             Ok(done) => done,
             Err(e) => {
                 self.failed = Some(batch);
@@ -600,6 +607,10 @@ impl CommitWriter for VolumeWorker<'_> {
     ) -> VolumeResult<()> {
         self.volume.require_commits()?;
         self.check_order(base, stage, &new)?;
+        let (limits, is_checked) = (self.volume.limits(), self.mode != CommitMode::Unchecked);
+        let _room = is_checked
+            .then(|| limits.check_commit((base, stage), &new))
+            .transpose()?;
         if self.is_proposing() {
             return self.propose(base, stage, new);
         }

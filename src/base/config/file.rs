@@ -7,13 +7,14 @@ use super::{ConfigError, ConfigLayer};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 42] = [
+pub const KEYS: [&str; 43] = [
     "join",
     "join-timeout",
     "token",
     "secret",
     "secret-file",
     "checkout",
+    "content-dir",
     "ssh-listen",
     "ssh-socket",
     "ssh-key",

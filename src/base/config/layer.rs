@@ -23,6 +23,8 @@ pub struct ConfigLayer {
     pub secret_file: Option<PathBuf>,
     /// The directory in which the volumes are kept as plain files.
     pub checkout: Option<PathBuf>,
+    /// See [`super::NodeOptions::content_dir`].
+    pub content_dir: Option<PathBuf>,
     /// The address of the SSH server.
     pub ssh_listen: Option<String>,
     /// The socket for the forced command of another SSH server.

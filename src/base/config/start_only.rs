@@ -9,7 +9,7 @@ use super::{ConfigLayer, NodeOptions};
 fn list_settings<'a>(
     given: &ConfigLayer,
     options: &'a NodeOptions,
-) -> [(&'static str, bool, &'a dyn Debug); 31] {
+) -> [(&'static str, bool, &'a dyn Debug); 32] {
     let (reach, share, rates) = (&options.reach, &options.share, &options.rate_limits);
     let has_tls = given.tls_cert.is_some() || given.tls_key.is_some();
     let has_ssh_keys = given.ssh_key.is_some() || given.ssh_key_file.is_some();
@@ -18,6 +18,11 @@ fn list_settings<'a>(
     [
         ("--name", given.name.is_some(), &options.name),
         ("--checkout", given.checkout.is_some(), &options.checkout),
+        (
+            "--content-dir",
+            given.content_dir.is_some(),
+            &options.content_dir,
+        ),
         ("--listen", has_port, &options.listen),
         ("--tls-cert", has_tls, &options.tls),
         (

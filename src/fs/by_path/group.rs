@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use super::edit::{EditOutcome, EditRequest, GroupVerdict, NewContent, edit_group, edit_in};
 use super::{PathChange, PathEdit, PathResult};
 use crate::base::sync::lock;
+use crate::base::volume_limits::VolumeLimits;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::ordered::CommitMode;
@@ -99,7 +100,9 @@ impl EditQueue {
         request: EditRequest,
         mode: CommitMode,
     ) -> PathResult<EditOutcome> {
-        let Some(change) = groupable_change(&request) else {
+        // A limit refuses a whole commit.
+        let is_unlimited = volume.limits().current() == VolumeLimits::default();
+        let Some(change) = groupable_change(&request).filter(|_| is_unlimited) else {
             return edit_in(volume, request, mode);
         };
         volume.settle(&[&change.path])?;

@@ -9,6 +9,7 @@ use hyper::{Response, StatusCode};
 
 use super::form::FormError;
 use crate::base::id::VolumeName;
+use crate::base::volume_limits::LimitRefusal;
 use crate::control::failure::{CommandError, CommandExitCode};
 use crate::fs::by_path::PathRefusal;
 use crate::interfaces::http;
@@ -176,7 +177,8 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
             StatusCode::SERVICE_UNAVAILABLE
         }
         E::TooFewAnswers(_) | E::LeaderSilent | E::LeaderBehind => StatusCode::GATEWAY_TIMEOUT,
-        E::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        E::DiskFull | E::Limit(LimitRefusal::OverQuota(_)) => StatusCode::INSUFFICIENT_STORAGE,
+        E::Limit(LimitRefusal::Protected(_)) => StatusCode::FORBIDDEN,
         E::Node(failure) => ApiError::from(failure.clone()).status,
     }
 }
@@ -210,6 +212,7 @@ fn hint_for(error: &FilesError) -> String {
         }
         E::Lease(_) => "nothing was changed; try again. consistency=lazy reads this node alone",
         E::BreaksOrder(_) => "`cellfs order` lists the ordered directories",
+        E::Limit(refusal) => refusal.hint(),
         E::ReusedRequestId => "give each request an Idempotency-Key of its own",
         E::LeaderTooOld => "upgrade the leader, or choose another level",
         E::LeaderLost(_) | E::LeaderSilent => {

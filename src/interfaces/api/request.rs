@@ -123,6 +123,10 @@ impl ApiRequest {
 
 #[async_trait]
 impl UploadSource for ApiRequest {
+    fn stated_len(&self) -> Option<u64> {
+        self.body.size_hint().exact()
+    }
+
     fn is_long(&self) -> bool {
         let declared = self.body.size_hint().exact();
         declared.is_none_or(|len| len > SMALL_FILE_BYTES_MAX)

@@ -31,6 +31,9 @@ pub(super) struct NodeArgs {
     /// Keep each volume as plain read-only files in DIR/VOLUME; needs no FUSE [default: none]
     #[arg(long, value_name = "DIR", env = "CELLFS_CHECKOUT")]
     checkout: Option<OsString>,
+    /// Keep the content of large files in DIR, on another disk [default: in the state directory]
+    #[arg(long, value_name = "DIR", env = "CELLFS_CONTENT_DIR")]
+    content_dir: Option<OsString>,
     /// Run in the foreground
     #[arg(short, long)]
     pub(super) foreground: bool,
@@ -292,6 +295,7 @@ impl NodeArgs {
             secret: self.joining.secret.clone().map(SecretText),
             secret_file: self.joining.secret_file.clone(),
             checkout: self.checkout.clone().map(PathBuf::from),
+            content_dir: self.content_dir.clone().map(PathBuf::from),
             ssh_listen: self.ssh.ssh_listen.clone(),
             ssh_socket: self.ssh.ssh_socket.clone(),
             ssh_key: list(&self.ssh.ssh_key),

@@ -32,6 +32,7 @@ use crate::services::objects::commands::{
     AddCommand, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectQuery,
     StatObjectCommand,
 };
+use crate::services::objects::commands::{ListChunksCommand, ObjectChunk};
 
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
@@ -335,6 +336,9 @@ fn get(args: &GetArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct StatArgs {
+    /// Also list the chunks
+    #[arg(long)]
+    chunks: bool,
     /// An id printed by cellfs object add, a SHA-256, or a git object id
     #[arg(value_parser = parse_id)]
     id: Cid,
@@ -344,11 +348,36 @@ pub(super) struct StatArgs {
     show: OutputArgs,
 }
 
+#[derive(serde::Serialize)]
+struct StatOutput<'a> {
+    #[serde(flatten)]
+    stat: &'a crate::services::objects::commands::ObjectStat,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    chunks: Option<&'a [ObjectChunk]>,
+}
+
 fn stat(args: &StatArgs) -> CommandResult<()> {
     let what = args.volume.object(args.id)?;
-    let o = args.show.call(&StatObjectCommand(what))?;
+    let o = args.show.call(&StatObjectCommand(what.clone()))?;
+    let mut chunks: Vec<ObjectChunk> = Vec::new();
+    while let offset = chunks.last().map_or(0, |it| it.offset + it.length)
+        && args.chunks
+        && offset < o.length
+    {
+        let page = args.show.call(&ListChunksCommand {
+            object: what.clone(),
+            offset,
+        })?;
+        if page.is_empty() {
+            break;
+        }
+        chunks.extend(page);
+    }
     if args.show.json {
-        return print_json(&o);
+        return print_json(&StatOutput {
+            stat: &o,
+            chunks: args.chunks.then_some(&chunks),
+        });
     }
     let here = match o.length_here {
         n if n == o.length => "all".to_owned(),
@@ -368,5 +397,11 @@ fn stat(args: &StatArgs) -> CommandResult<()> {
     }
     rows.push(("here", here));
     let table = TextTable::new(&rows).column("", |(label, _)| label);
-    table.column("", |(_, text)| text).print()
+    table.column("", |(_, text)| text).print()?;
+    TextTable::new(&chunks)
+        .column("OFFSET", |it| it.offset)
+        .column("LENGTH", |it| it.length)
+        .column("BLAKE3", |it| &it.blake3)
+        .column("HERE", |it| if it.here { "yes" } else { "no" })
+        .print_as_section()
 }

@@ -220,6 +220,23 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
         .column("VOLUME", |it| names.of(&it.volume))
         .column("", |it| describe_mode(it.read_only))
         .print_as_section()?;
+    let limited = Vec::from_iter(
+        status
+            .volumes
+            .iter()
+            .filter_map(|it| Some((&it.name, it.limits.as_ref()?))),
+    );
+    TextTable::new(&limited)
+        .column("VOLUME", |it| names.of(it.0))
+        .column("QUOTA", |it| it.1.describe_use())
+        .column("PROTECTED", |it| if it.1.protected { "yes" } else { "no" })
+        .print_as_section()?;
+    TextTable::new(status.content_disk.as_slice())
+        .column("CONTENT DISK", |it| it.dir.display())
+        .column("FREE", |it| {
+            or_text(it.free_bytes.map(format_bytes), "missing")
+        })
+        .print_as_section()?;
     if let Some(ordering) = &status.ordering {
         print_line("")?;
         print_ordering(ordering)?;

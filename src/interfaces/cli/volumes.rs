@@ -28,6 +28,10 @@ pub(super) enum VolumeSubcommand {
     Rename(RenameArgs),
     /// Delete a volume with all its files and history, on every node
     Remove(RemoveVolumeArgs),
+    /// Show or set the most that a volume may hold
+    Quota(super::limits::QuotaArgs),
+    /// Refuse deleting and changing the files of a volume
+    Protect(super::limits::ProtectArgs),
     /// Print or change the branch that the folder shows on every node
     Default(DefaultBranchArgs),
 }
@@ -38,6 +42,8 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
         VolumeSubcommand::Create(args) => create(args),
         VolumeSubcommand::Rename(args) => rename(args),
         VolumeSubcommand::Remove(args) => remove(&args),
+        VolumeSubcommand::Quota(args) => super::limits::quota(&args),
+        VolumeSubcommand::Protect(args) => super::limits::protect(&args),
         VolumeSubcommand::Default(args) => default_branch(args),
     }
 }

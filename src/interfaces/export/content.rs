@@ -134,7 +134,7 @@ impl ExportContentReader {
     pub(super) fn new(dir: &Path, snapshot: VolumeSnapshot, node: Option<RunningNodeLink>) -> Self {
         Self {
             dir: dir.to_owned(),
-            chunks: ChunkSalvager::new(dir.join("chunks")),
+            chunks: ChunkSalvager::new(crate::volume::content_dir::locate(dir).join("chunks")),
             manifests: OnceCell::new(),
             snapshot,
             node,

@@ -419,7 +419,10 @@ impl ExportPlanner<'_> {
     fn plan_unplaced(&mut self) {
         let orphans = std::mem::take(&mut self.local_dirs).into_iter();
         let orphans = orphans.map(|dir| (dir, "a local entry of a directory that is gone"));
-        let aside = (self.dir.join("aside"), "a file that the node has set aside");
+        let aside = (
+            crate::volume::content_dir::locate(self.dir.as_ref()).join("aside"),
+            "a file that the node has set aside",
+        );
         for (dir, reason) in orphans.chain([aside]) {
             for stored in self.list_stored(&dir, None) {
                 let note = ExportRemark::new(None, reason);

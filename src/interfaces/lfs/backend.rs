@@ -130,6 +130,22 @@ impl LfsHost for LfsBackend {
         Ok(large_file_index::lfs_dir(&volume))
     }
 
+    fn content_dir(&self, name: &VolumeName) -> Option<PathBuf> {
+        Some(self.volumes.get(name)?.content_dir().join("lfs"))
+    }
+
+    async fn check_room(&self, name: &VolumeName, size: u64) -> LfsResult<()> {
+        let Some(volume) = self.volumes.get(name) else {
+            return Ok(());
+        };
+        match self.objects.reserve_room(&volume, size).await {
+            Err(error @ crate::volume::error::VolumeError::Limit(_)) => {
+                Err(LfsRefusal::OverQuota(error.to_string()))
+            }
+            reserved => reserved.map(drop).map_err(failed),
+        }
+    }
+
     async fn presence(
         &self,
         name: &VolumeName,

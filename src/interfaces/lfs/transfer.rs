@@ -83,6 +83,7 @@ impl LfsCall<'_> {
         let (head, mut body) = request.into_parts();
         let store = async {
             let size = upload_size(head.uri.query().unwrap_or_default(), &head.headers)?;
+            self.gateway.host.check_room(&self.volume, size).await?;
             let _slot = acquire_slot(&self.gateway.uploads).await?;
             if let Some(file) = self.receive(&mut body, size, id).await? {
                 let host = &self.gateway.host;

@@ -24,8 +24,8 @@ pub(super) struct LfsVolumeState {
 }
 
 impl LfsVolumeState {
-    fn open(dir: &Path) -> io::Result<Self> {
-        let incoming = dir.join("incoming");
+    fn open(dir: &Path, content_dir: Option<&Path>) -> io::Result<Self> {
+        let incoming = content_dir.unwrap_or(dir).join("incoming");
         durable::create_dirs_with_mode(&incoming, 0o700)?;
         for e in std::fs::read_dir(&incoming)? {
             std::fs::remove_file(e?.path())?;
@@ -66,7 +66,9 @@ impl LfsGateway {
         if let Some(state) = volumes.get(volume) {
             return Ok(Arc::clone(state));
         }
-        let opened = tokio::task::spawn_blocking(move || LfsVolumeState::open(&dir));
+        let content_dir = self.host.content_dir(volume);
+        let opened =
+            tokio::task::spawn_blocking(move || LfsVolumeState::open(&dir, content_dir.as_deref()));
         let state = opened.await.map_err(io::Error::other).flatten();
         let what = "open the git-lfs directory of the volume";
         let state = Arc::new(state.map_err(|e| io_refusal(what, &e))?);

@@ -109,7 +109,7 @@ pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
             StatusCode::NOT_FOUND
         }
         LfsRefusal::HashMismatch(_) | LfsRefusal::Purged(_) => StatusCode::UNPROCESSABLE_ENTITY,
-        LfsRefusal::Full => StatusCode::INSUFFICIENT_STORAGE,
+        LfsRefusal::Full | LfsRefusal::OverQuota(_) => StatusCode::INSUFFICIENT_STORAGE,
         LfsRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
         LfsRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
     }

@@ -89,6 +89,7 @@ impl From<FilesError> for PageError {
                 plain.hint("if it was deleted, History can bring it back")
             }
             FilesError::Path(PathRefusal::Exists(_)) => plain.hint("choose another name"),
+            FilesError::Limit(refusal) => plain.hint(refusal.hint()),
             FilesError::BeforeFirstState => plain.hint("choose a later time"),
             _ => plain,
         }

@@ -103,9 +103,21 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         let mut moved = Vec::new();
         for sidecar_name in sidecar_names(name) {
             let suffix = &sidecar_name.as_bytes()[name.as_bytes().len()..];
+            let mut is_name_kept = false;
             for sidecar in self.entries(dirs, &sidecar_name)? {
-                let Some(owner) = self.find_owner(&mut databases, &sidecar, suffix)? else {
-                    continue;
+                let owner = match self.find_owner(&mut databases, &sidecar, suffix)? {
+                    Some(owner) => owner,
+                    // The writers have changed only their logs, so the database is the same for both.
+                    None if is_name_kept
+                        && self.is_binary(&sidecar)?
+                        && self.is_binary(&databases[0])? =>
+                    {
+                        self.copy_database(&mut databases, &sidecar, suffix)?
+                    }
+                    None => {
+                        is_name_kept = true;
+                        continue;
+                    }
                 };
                 self.remove(&sidecar)?;
                 // Without room for the suffix, the journal remains only in the history.
@@ -186,6 +198,25 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         }
         databases.push(then.clone());
         Ok(Some(then.name))
+    }
+
+    /// Gives a second journal of the first database version a copy of that version. Returns the copy's name.
+    fn copy_database(
+        &mut self,
+        databases: &mut Vec<VisibleEntry>,
+        sidecar: &VisibleEntry,
+        suffix: &[u8],
+    ) -> RecordResult<EntryName> {
+        let mut copy = databases[0].clone();
+        copy.name = conflict::name(
+            &copy.name,
+            &sidecar.blob.to_string()[..conflict::HEX_DIGITS],
+        );
+        if suffix != SHARED_MEMORY {
+            self.place(&copy.parents, &copy.name, &copy)?;
+            databases.push(copy.clone());
+        }
+        Ok(copy.name)
     }
 
     /// Removes the versions of an entry. Unlike a deletion, this lets another version take the name.

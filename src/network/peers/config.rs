@@ -45,7 +45,7 @@ pub struct PeerConfig {
     pub link_idle_max: Duration,
     /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
-    /// Set while the cell has ordered directories, where an older release would write without the lease.
+    /// Set while the cell has ordered directories or limits of volumes, which an older release would ignore.
     pub needs_ordering: Arc<AtomicBool>,
     /// Supervises the tasks that live as long as the network.
     pub jobs: Jobs,

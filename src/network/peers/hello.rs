@@ -34,7 +34,7 @@ pub(crate) const RESUME_MARK: SocketAddr =
 /// Like [`SCALABLE_MARK`]; says that the sender takes forwarded packets and reports of its address.
 pub(crate) const ROUTES_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 3), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender respects ordered directories.
+/// Like [`SCALABLE_MARK`]; says that the sender respects ordered directories and the limits of volumes.
 pub(crate) const ORDERING_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 4), 0));
 /// Start of every first frame.
@@ -83,6 +83,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) can_resume: bool,
     /// Whether the hello had the [`ROUTES_MARK`].
     pub(crate) knows_routes: bool,
+    /// Whether the hello had the [`ORDERING_MARK`].
+    pub(crate) knows_ordering: bool,
     pub(crate) control: (SendStream, RecvStream),
 }
 
@@ -225,6 +227,7 @@ fn complete_handshake(
     let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
     let can_resume = hello.addrs.contains(&RESUME_MARK);
     let knows_routes = hello.addrs.contains(&ROUTES_MARK);
+    let knows_ordering = hello.addrs.contains(&ORDERING_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     let printable = hello.release.chars().filter(|c| !c.is_control());
     hello.release = printable.take(40).collect();
@@ -234,6 +237,7 @@ fn complete_handshake(
         is_scalable,
         can_resume,
         knows_routes,
+        knows_ordering,
         control,
     }
 }

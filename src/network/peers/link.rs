@@ -80,6 +80,8 @@ pub(crate) struct PeerLink {
     pub(crate) can_resume: bool,
     /// Whether the member takes forwarded packets and reports of its address.
     pub(super) knows_routes: bool,
+    /// Whether the peer respects ordered directories and the limits of volumes.
+    pub(crate) knows_ordering: bool,
     pub(super) observed: Mutex<ObservedAddrs>,
     pub(super) usage: Arc<LinkUsage>,
     pub(super) throttle: LinkThrottle,
@@ -131,6 +133,7 @@ impl PeerLink {
             is_scalable: handshake.is_scalable,
             can_resume: handshake.can_resume,
             knows_routes: handshake.knows_routes,
+            knows_ordering: handshake.knows_ordering,
             observed: Mutex::default(),
             usage: LinkUsage::new(),
             bulk: Arc::default(),

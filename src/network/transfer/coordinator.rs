@@ -27,6 +27,7 @@ use crate::network::transfer::scheduler::{
     ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId,
     SchedulerInput, SchedulerOutput, StallReason,
 };
+use crate::storage::chunk::PACKED_BYTES_MAX;
 
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent background downloads. The rest of [`FILES_MAX`] is reserved for
@@ -672,9 +673,9 @@ fn load(
     if is_begun || !missing.is_empty() {
         entry.is_kept = true;
         let lacks: u64 = missing.iter_from(0).map(|n| entry.len_of(n)).sum();
-        if keep && !is_begun && previous.is_some() && 2 * lacks <= entry.len() {
-            // At least half of the file is local. Store the changed chunks in packs and defer the
-            // full copy.
+        let is_mostly_here = keep && previous.is_some() && 2 * lacks <= entry.len();
+        if !is_begun && (is_mostly_here || entry.len() <= PACKED_BYTES_MAX) {
+            // The chunks go into packs. The full copy follows later, or never for a small file.
             entry.defer_container = true;
             return Some((Arc::new(entry), missing));
         }

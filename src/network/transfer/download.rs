@@ -27,7 +27,7 @@ use crate::network::transfer::wire::{
     AvailabilityQuery, ChunkRequest, ChunkRestRequest, availability_bytes_max, read_availability,
 };
 use crate::storage::chunk::store::{ChunkError, ChunkStore};
-use crate::storage::chunk::{ChunkRef, Sha256, splice};
+use crate::storage::chunk::{ChunkRef, PACKED_BYTES_MAX, Sha256, splice};
 
 /// Buffer size for hashing a file.
 const HASHED_BYTES: usize = 1 << 20;
@@ -318,9 +318,7 @@ pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
     let Some(chunks) = shared.storage.chunks(&entry.name.0) else {
         return false;
     };
-    if !entry.defer_container
-        && let Err(e) = fill_container(&chunks, entry)
-    {
+    if let Err(e) = fill_container(&chunks, entry) {
         tracing::warn!(volume = %entry.name.0, error = %e, "cannot complete a container");
         return false;
     }
@@ -333,7 +331,9 @@ pub(super) fn finish(shared: &TransferContext, entry: &DownloadEntry) -> bool {
 }
 
 fn fill_container(chunks: &ChunkStore, entry: &DownloadEntry) -> Result<(), ChunkError> {
-    if chunks.is_lent(&entry.sha256) || !claim_container(chunks, entry)? {
+    let stays_packed =
+        entry.defer_container || !entry.in_container && entry.len() <= PACKED_BYTES_MAX;
+    if stays_packed || chunks.is_lent(&entry.sha256) || !claim_container(chunks, entry)? {
         return Ok(());
     }
     let count = u32::try_from(entry.chunks.len()).unwrap_or(0);

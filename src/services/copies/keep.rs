@@ -38,6 +38,7 @@ use crate::services::objects::ObjectService;
 use crate::services::roles::RoleService;
 use crate::services::volumes::VolumeService;
 use crate::storage::chunk::store::ChunkStore;
+use crate::storage::chunk::{PACKED_BYTES_MAX, Sha256};
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::error::ContentUnavailable;
 use crate::volume::large::ContentFetcher;
@@ -125,6 +126,18 @@ impl ContentFetcher for PeerContentFetcher {
         self.transfers
             .download_range(&self.volume, head, range, silence_max)
             .map_err(|e| ContentUnavailable(e.0))
+    }
+
+    fn read_local(&self, sha256: &Sha256) -> Option<Vec<u8>> {
+        let volumes = &self.keep.upgrade()?.volumes;
+        let index = volumes.large_file_index(&volumes.get(&self.volume)?).ok()?;
+        let mut source = index.source(sha256, false).ok()??;
+        let mut bytes = Vec::new();
+        while (bytes.len() as u64) < source.len().min(PACKED_BYTES_MAX) {
+            let part = source.read(bytes.len() as u64, 1 << 20).ok();
+            bytes.extend_from_slice(&part.filter(|it| !it.is_empty())?);
+        }
+        Some(bytes)
     }
 }
 

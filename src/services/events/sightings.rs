@@ -10,8 +10,11 @@ use crate::services::roles::tags;
 impl EventService {
     /// Measures the disk, gossips a large change, and returns the exact value. Blocking.
     pub(crate) fn report_disk_space(&self) -> Option<DiskSpace> {
-        let (peers, (free_bytes, total_bytes)) =
-            (self.members.peers()?, self.members.measure_disk().ok()?);
+        let (peers, content) = (self.members.peers()?, self.members.measure_disk().ok()?);
+        // With a second disk, the journal's disk counts once it runs low.
+        let state = crate::base::disk_space::measure(&self.options.state).ok();
+        let state = state.filter(|it| DiskSpace::next_report(None, it.0, it.1).is_low);
+        let (free_bytes, total_bytes) = state.unwrap_or(content);
         let last = peers.own_state(DISK_KEY).and_then(|text| text.parse().ok());
         let report = DiskSpace::next_report(last, free_bytes, total_bytes);
         if last != Some(report) && peers.set_state(DISK_KEY, &report.to_string()).is_ok() {

@@ -11,6 +11,7 @@ use super::error::FilesResult;
 use super::link::{ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
+use super::upload::UploadRoom;
 use crate::base::access::AccessGrant;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use crate::base::id::LeaseId;
@@ -80,6 +81,15 @@ pub(super) trait FilesBackend: Send + Sync {
 
     /// Fails if the write of a file among the changes cannot succeed now.
     async fn check_conditions(&self, volume: &VolumeName, all: &[PathChange]) -> FilesResult<()>;
+
+    /// Returns how much content an operation may bring. Fails if it would overwrite a protected file.
+    async fn measure_room(
+        &self,
+        _volume: &VolumeName,
+        _changes: &[PathChange],
+    ) -> FilesResult<UploadRoom> {
+        Ok(UploadRoom::default())
+    }
 
     /// Creates a file for long content, on the disk of the volume.
     async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile>;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::base::volume_limits::LimitRefusal;
 use crate::control::failure::CommandError;
 use crate::fs::by_path::{PathError, PathRefusal};
 use crate::model::history::HistoryError;
@@ -127,11 +128,30 @@ pub(crate) enum FilesError {
     /// The node failed, or has refused the call as it would refuse a command.
     #[error(transparent)]
     Node(#[from] CommandError),
+    #[error(transparent)]
+    Limit(#[from] LimitRefusal),
 }
 
 impl FilesError {
     pub(super) fn failed(error: impl std::fmt::Display) -> Self {
         Self::Node(CommandError::failed(error))
+    }
+
+    /// Returns whether another node might have served the request.
+    pub(super) fn is_fault_of_node(&self) -> bool {
+        matches!(
+            self,
+            Self::ReadOnlyNode
+                | Self::NodeGoing(_)
+                | Self::LeaderLost(_)
+                | Self::LeaderSilent
+                | Self::DiskFull
+                | Self::Node(_)
+                | Self::NoVolume(_)
+                | Self::VolumeElsewhere(..)
+                | Self::VolumeUnreachable(..)
+                | Self::Lease(LeaseRefusal::Unavailable(_) | LeaseRefusal::Unconfirmed(_))
+        )
     }
 }
 
@@ -173,6 +193,7 @@ impl From<VolumeError> for FilesError {
             VolumeError::ReadOnly => Self::ReadOnlyNode,
             VolumeError::Expired => Self::ContentExpired,
             VolumeError::Lease(refusal) => Self::Lease(refusal),
+            VolumeError::Limit(refusal) => Self::Limit(refusal),
             VolumeError::BreaksOrder(why) => Self::BreaksOrder(why),
             VolumeError::NeedsLeases(_) => Self::Lease(LeaseRefusal::Unavailable(
                 "its ordering has just begun".into(),

@@ -48,14 +48,16 @@ fn check_conditions(
 }
 
 impl FilesStore {
-    fn is_listed(&self, volume: &Volume, id: Cid) -> bool {
-        (self.catalog_entry(volume, id)).is_some_and(|entry| entry.fate != ObjectFate::Deleted)
+    fn is_listed(&self, volume: &Volume, id: Cid) -> FilesResult<bool> {
+        Ok(self
+            .catalog_entry(volume, id)?
+            .is_some_and(|entry| entry.fate != ObjectFate::Deleted))
     }
 
-    fn catalog_entry(&self, volume: &Volume, id: Cid) -> Option<CatalogEntry> {
+    fn catalog_entry(&self, volume: &Volume, id: Cid) -> FilesResult<Option<CatalogEntry>> {
         match id {
-            Cid::File(sha256) => self.objects.catalog.entry(volume.name(), &sha256),
-            Cid::Git(_) => None,
+            Cid::File(sha256) => Ok(self.objects.catalog.entry(volume.name(), &sha256)?),
+            Cid::Git(_) => Ok(None),
         }
     }
 
@@ -66,7 +68,7 @@ impl FilesStore {
         id: Cid,
     ) -> FilesResult<PathContents> {
         let not_found = || FilesError::NoObject(id, volume.name().clone());
-        let listed = self.catalog_entry(&volume, id);
+        let listed = self.catalog_entry(&volume, id)?;
         if listed.is_none() {
             let settled = self.objects.settle_unless_known(&volume, id).await;
             settled.map_err(FilesError::failed)?;
@@ -113,7 +115,11 @@ impl FilesStore {
         .await
     }
 
-    pub(super) fn list_objects(&self, volume: &VolumeName, page: &ListingQuery) -> PathContents {
+    pub(super) fn list_objects(
+        &self,
+        volume: &VolumeName,
+        page: &ListingQuery,
+    ) -> FilesResult<PathContents> {
         let list = |entry: CatalogEntry| {
             let description = describe(Cid::File(entry.sha256), entry.len, entry.time_ms);
             let name = VolumePath::new(description.etag.as_bytes()).unwrap_or_default();
@@ -123,12 +129,12 @@ impl FilesStore {
                 mode: 0o444,
             }
         };
-        let (entries, has_more) = self.objects.catalog.list(volume, page);
-        PathContents::Directory(ListingPage {
+        let (entries, has_more) = self.objects.catalog.list(volume, page)?;
+        Ok(PathContents::Directory(ListingPage {
             entries: entries.into_iter().map(list).collect(),
             has_more,
             version: None,
-        })
+        }))
     }
 
     pub(super) async fn store_object(
@@ -139,8 +145,12 @@ impl FilesStore {
         conditions: Option<&RequestConditions>,
     ) -> FilesResult<LocalWrite> {
         // Refused content must not reach the chunk store, where its id would find it.
-        let listed = expected.filter(|id| self.is_listed(&volume, *id));
-        check_conditions(conditions, expected, listed.is_some())?;
+        let is_listed = expected.map_or(Ok(false), |id| self.is_listed(&volume, id))?;
+        check_conditions(conditions, expected, is_listed)?;
+        let _room = self
+            .objects
+            .reserve_room(&volume, if is_listed { 0 } else { body.size() })
+            .await?;
         let expected = match expected {
             Some(Cid::File(sha256)) => Some(Sha256(sha256)),
             Some(id) => return Err(FilesError::WrongId(format!("{id} names a git object"))),
@@ -152,7 +162,7 @@ impl FilesStore {
         let head = self.on_disk(add).await?;
         let id = Cid::File(head.sha256.0);
         let _changing = self.object_changes.lock().await;
-        let is_created = !self.is_listed(&volume, id);
+        let is_created = !self.is_listed(&volume, id)?;
         check_conditions(conditions, Some(id), !is_created)?;
         let written = WrittenEntry {
             is_created,
@@ -172,7 +182,7 @@ impl FilesStore {
         let Cid::File(sha256) = id else {
             return Err(not_found());
         };
-        let len = match self.catalog_entry(volume, id) {
+        let len = match self.catalog_entry(volume, id)? {
             Some(entry) => entry.len,
             // The entry may still be on its way, and content of the first release has none.
             None => {
@@ -182,9 +192,12 @@ impl FilesStore {
             }
         };
         let _changing = self.object_changes.lock().await;
-        let known = self.catalog_entry(volume, id);
+        let known = self.catalog_entry(volume, id)?;
         let was_deleted = known.is_some_and(|entry| entry.fate == ObjectFate::Deleted);
         check_conditions(conditions.filter(|_| !was_deleted), Some(id), true)?;
+        if !was_deleted {
+            volume.limits().require_unprotected(id)?;
+        }
         let (object, written) = ((Sha256(sha256), len), WrittenEntry::default());
         let mut done = (self.record(volume, object, ObjectFate::Deleted, written)).await?;
         done.missing = was_deleted.then(not_found);

@@ -13,6 +13,7 @@ use super::hot_files::HotFileKey;
 use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
+use super::upload::UploadRoom;
 use crate::base::access::AccessGrant;
 use crate::base::clock;
 use crate::base::consistency::ConsistencyLevel;
@@ -20,6 +21,7 @@ use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
 use crate::base::listing::ListingQuery;
 use crate::base::path::VolumePath;
+use crate::fs::by_path::PathVisibility;
 use crate::fs::by_path::{
     EditRequest, NewContent, PathChange, PathEdit, PathError, PathReader, PathRefusal,
 };
@@ -103,6 +105,15 @@ impl FilesStore {
         let (mut changes, mut results) = (Vec::new(), Vec::new());
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
         let thresholds = volume.large_thresholds(&paths)?;
+        // Refused content must not stay in the chunk store.
+        let is_large = batch
+            .iter()
+            .zip(&thresholds)
+            .any(|((_, body), it)| body.size() > *it);
+        if is_large && volume.limits().current() != Default::default() {
+            let room = self.find_room(&volume, batch.iter().map(|it| &it.0))?;
+            room.take(batch.iter().map(|it| it.1.size()).sum())?;
+        }
         for ((change, body), threshold) in batch.into_iter().zip(thresholds) {
             let (is_write, to) = (change.edit.has_content(), change.destination());
             // A lazy rename or copy does not examine the large files that it concerns.
@@ -162,6 +173,38 @@ impl FilesStore {
             has_committed: has_committed && missing.is_none(),
             missing,
         })
+    }
+
+    /// Implements [`super::backend::FilesBackend::measure_room`]. Blocking.
+    pub(super) fn find_room<'a>(
+        &self,
+        volume: &Arc<Volume>,
+        changes: impl Iterator<Item = &'a PathChange>,
+    ) -> FilesResult<UploadRoom> {
+        let mut freed: u64 = 0;
+        for change in changes {
+            let reader = self.open_reader(volume, (&change.path, None), PathVisibility::Folder)?;
+            let old = reader.find(&change.path)?;
+            let len = match old {
+                None => 0,
+                // What a deletion of a directory frees shows only in the commit.
+                Some(old) if old.dir.is_some() => u64::MAX,
+                Some(old) => reader.describe(&old)?.size,
+            };
+            if change.edit.has_content() && (1..u64::MAX).contains(&len) {
+                // A condition that does not hold is the better answer.
+                reader.check_write(change)?;
+                volume
+                    .limits()
+                    .require_unprotected(format!("/{}", change.path))?;
+            }
+            freed = freed.saturating_add(len);
+        }
+        volume.settle(&[VolumePath::ROOT])?;
+        let room = volume.limits().measure_room()?;
+        Ok(UploadRoom(
+            room.map(|(quota, room)| (quota, room.saturating_add(freed))),
+        ))
     }
 
     /// Stores a body in chunks if it is longer than `threshold`.

@@ -17,6 +17,7 @@ use super::hot_files::HotFileCache;
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::upload::ReceivedBody;
+use super::upload::UploadRoom;
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::config::NodeOptions;
 use crate::base::consistency::{ConsistencyDemand, ConsistencyLevel};
@@ -245,6 +246,22 @@ impl FilesBackend for Arc<FilesStore> {
         self.on_disk(check).await
     }
 
+    async fn measure_room(
+        &self,
+        volume: &VolumeName,
+        changes: &[PathChange],
+    ) -> FilesResult<UploadRoom> {
+        let limited = self
+            .volumes
+            .get(volume)
+            .filter(|it| it.limits().current() != Default::default());
+        let (Some(volume), changes) = (limited, changes.to_vec()) else {
+            return Ok(UploadRoom::default());
+        };
+        self.on_disk(move |store| store.find_room(&volume, changes.iter()))
+            .await
+    }
+
     async fn create_upload(&self, volume: &VolumeName) -> FilesResult<NamedTempFile> {
         let volume = volume.clone();
         (self.on_disk(move |store| store.create_temp_file(&volume))).await
@@ -335,7 +352,7 @@ impl FilesBackend for Arc<FilesStore> {
             }
             ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
             ReadTarget::Objects(page) => {
-                (self.on_disk(move |store| Ok(store.list_objects(volume.name(), &page)))).await
+                (self.on_disk(move |store| store.list_objects(volume.name(), &page))).await
             }
         }
     }

@@ -15,6 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use super::error::{CONTENT_BYTES_MAX, FilesError, FilesResult};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
+use crate::base::volume_limits::LimitRefusal;
 use crate::storage::chunk::ChunkedFile;
 
 /// Buffers between the client and the disk.
@@ -32,6 +33,11 @@ pub(crate) trait UploadSource: Send {
         true
     }
 
+    /// Returns the length of all content, if the client has stated it.
+    fn stated_len(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns the content of the next write if all of it has arrived before the operation began.
     fn take_whole(&mut self) -> Option<ReceivedBody> {
         None
@@ -40,6 +46,24 @@ pub(crate) trait UploadSource: Send {
     /// Returns the next bytes of the current write, or `None` at its end. A further call begins the
     /// next write. A client that stalls gives the error `TimedOut`.
     async fn next_buffer(&mut self) -> io::Result<Option<Bytes>>;
+}
+
+/// The quota of a volume, and the bytes that an operation may still bring. The commit decides in the end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct UploadRoom(pub(super) Option<(u64, u64)>);
+
+impl UploadRoom {
+    /// Returns the room that is left after some bytes.
+    pub(super) fn take(self, bytes: u64) -> Result<Self, LimitRefusal> {
+        let take = |(quota, room): (u64, u64)| {
+            Ok((
+                quota,
+                room.checked_sub(bytes)
+                    .ok_or(LimitRefusal::OverQuota(quota))?,
+            ))
+        };
+        self.0.map(take).transpose().map(Self)
+    }
 }
 
 /// Content that has arrived completely.
@@ -77,7 +101,7 @@ impl ReceivedBody {
     /// Reads one write from a source. `create_file` runs only if the content is long, and may return
     /// a guard that is held until the content has arrived.
     pub(super) async fn receive<G>(
-        source: &mut dyn UploadSource,
+        (source, room): (&mut dyn UploadSource, UploadRoom),
         create_file: impl Future<Output = FilesResult<(NamedTempFile, G)>>,
     ) -> FilesResult<Self> {
         let mut start = Vec::new();
@@ -100,6 +124,7 @@ impl ReceivedBody {
             if len > CONTENT_BYTES_MAX {
                 return Err(FilesError::ContentTooLong);
             }
+            room.take(len)?;
             // The writer stops only after an error, which is returned below.
             if send.send(buffer).await.is_err() {
                 break;

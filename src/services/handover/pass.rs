@@ -44,6 +44,7 @@ use crate::services::replication::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::services::roles::RoleService;
 use crate::services::settings::SettingsService;
 use crate::services::volumes::VolumeService;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::volume::{Volume, VolumeResult};
 
 /// The files whose versions are handed over at the same time.
@@ -243,7 +244,10 @@ impl HandoverPass<'_> {
     /// Waits until a member that stays has the view's commits and the catalog of objects.
     async fn hand_over_commits(&self, volume: &Arc<Volume>) -> Result<(), PassObstacle> {
         let (node, name) = (self.service, volume.name());
-        let has_objects = !node.objects.catalog.batch_after(name, None).is_empty();
+        ContentDisk(&node.options.state)
+            .require_presence()
+            .map_err(|it| (it.what, false))?;
+        let has_objects = node.objects.catalog.has_objects(name);
         if volume.view().heads.is_empty() && !has_objects {
             return Ok(());
         }

@@ -116,7 +116,7 @@ impl ContentTaker {
         let volume = self.volumes.require(Some(offer.volume.clone()))?;
         let name = offer.content;
         let known = (self.holdings).blocking_with(&volume, move |it, v| Ok(it.find_head(v, &name)));
-        let object = self.objects.catalog.entry(volume.name(), &name.sha256);
+        let object = self.objects.catalog.entry(volume.name(), &name.sha256)?;
         let is_object = object.is_some_and(|it| it.fate != ObjectFate::Deleted);
         if known.await?.is_none() {
             if !is_object && !self.members.may_write(peer) {

@@ -9,8 +9,10 @@ use crate::base::rate_limits::RateLimits;
 use crate::control::readiness::SyncProgress;
 use crate::services::copies::reports::CopiesStatus;
 use crate::services::handover::reports::{HealthColor, HealthReason};
+use crate::services::limits::LimitsStatus;
 use crate::services::mirrors::commands::MirrorStatus;
 use crate::services::replication::reports::{Backlog, PeerStatus};
+use crate::services::volumes::content_disk::ContentDiskStatus;
 use crate::services::volumes::reports::MountStatus;
 
 /// The response to `cellfs status`.
@@ -32,6 +34,9 @@ pub struct NodeStatus {
     /// The directory with the volumes as plain files, if the node keeps one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkout: Option<PathBuf>,
+    /// The second disk, if the node has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_disk: Option<ContentDiskStatus>,
     /// The cell's id.
     pub cell: String,
     /// The state directory.
@@ -125,6 +130,9 @@ pub struct VolumeStatus {
     /// The running fetch, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncProgress>,
+    /// The quota and the protection, if the volume has either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<LimitsStatus>,
 }
 
 /// The latest commit of a branch.

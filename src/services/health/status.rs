@@ -7,10 +7,12 @@ use super::reports::{HeadStatus, NodeStatus, TransferSource, TransferStatus, Vol
 use crate::base::id::NodeId;
 use crate::network::peers;
 use crate::network::peers::{MemberState, PeerPath, PeerRefusal};
+use crate::services::limits::LimitsStatus;
 use crate::services::members::commands::state_name;
 use crate::services::members::state_keys::{VERSION_KEY, gossiped_disk};
 use crate::services::replication::reports::PeerStatus;
 use crate::services::replication::traffic::PAUSE_WARNING;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::volume::Volume;
 
 /// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
@@ -80,6 +82,8 @@ impl HealthService {
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
         warnings.extend(self.ordering.list_troubles());
+        let content_disk = ContentDisk(&self.options.state).status();
+        warnings.extend(content_disk.as_ref().and_then(|it| it.describe_absence()));
         warnings.extend(self.checkout.list_failures());
         warnings.extend(self.members.describe_replaced_secret());
         warnings.extend(crate::base::git_program::describe_absence());
@@ -118,6 +122,7 @@ impl HealthService {
             copies: self.placement.copies_status(),
             repairs: self.scrub.describe_repairs(),
             ordering: self.ordering.status(),
+            content_disk,
         }
     }
 
@@ -125,8 +130,15 @@ impl HealthService {
         let (local, local_warnings) = crate::services::volumes::local_paths::summarize(v);
         warnings.extend(local_warnings);
         let view = v.view();
+        let limits = LimitsStatus::of(v);
+        warnings.extend(
+            limits
+                .as_ref()
+                .and_then(|it| it.describe_excess(&self.volumes.name_of(v.name()))),
+        );
         let behind = self.replication.behind(v.name()) as u64;
         VolumeStatus {
+            limits,
             name: v.name().to_string(),
             view: view.commit.map(|c| c.to_string()),
             heads: view

@@ -183,7 +183,7 @@ impl LevelService {
         volume: &Arc<Volume>,
         entry: &CatalogEntry,
     ) -> VolumeResult<ReplicaState> {
-        let known = self.objects.catalog.entry(volume.name(), &entry.sha256);
+        let known = self.objects.catalog.entry(volume.name(), &entry.sha256)?;
         match known.filter(|known| known.supersedes_or_equals(entry)) {
             None => Ok(ReplicaState::Pending),
             Some(known) if known.fate == ObjectFate::Deleted => Ok(ReplicaState::Durable),

@@ -31,7 +31,7 @@ impl LevelService {
             // The deletion must outrank an addition that has not arrived yet.
             self.objects.catch_up_with_catalogs().await;
         }
-        let known = self.objects.catalog.entry(volume.name(), &sha256);
+        let known = self.objects.catalog.entry(volume.name(), &sha256)?;
         let known = known.ok_or_else(not_found)?;
         let record =
             |fate| (self.objects).record_object(&volume, (Sha256(sha256), known.len), fate);
@@ -39,7 +39,10 @@ impl LevelService {
             ObjectChange::Await => known,
             _ if known.fate == ObjectFate::Deleted => return Err(not_found()),
             ObjectChange::Spread => record(ObjectFate::Replicated).await?,
-            ObjectChange::Delete => record(ObjectFate::Deleted).await?,
+            ObjectChange::Delete => {
+                volume.limits().require_unprotected(id)?;
+                record(ObjectFate::Deleted).await?
+            }
         };
         let claim = ReplicaClaim {
             volume: volume.name().clone(),

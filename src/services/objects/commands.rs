@@ -12,13 +12,18 @@ use super::{ObjectService, SharedObjectBytes, while_adding};
 use crate::base::cid::Cid;
 use crate::base::content::ContentReader;
 use crate::base::id::VolumeName;
+use crate::base::volume_limits::LimitRefusal;
 use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::table::CommandTable;
 use crate::control::{Command, WithDownload, WithUpload, command};
 use crate::services::blocking::Blocking;
 use crate::storage::chunk::Sha256;
+use crate::storage::chunk::manifest::ManifestHead;
+use crate::volume::Volume;
 
+/// The chunks in one answer, which fit one line of the control socket.
+const LISTED_CHUNKS_MAX: usize = 2048;
 /// Bytes per read.
 const STEP_BYTES: usize = 256 << 10;
 
@@ -127,6 +132,29 @@ impl Command for GetCommand {
 pub struct StatObjectCommand(pub ObjectQuery);
 command!(StatObjectCommand, "object" => ObjectStat, NO_TIMEOUT);
 
+/// Returns the next chunks of a file. The answer is empty at the end, and for a git object.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListChunksCommand {
+    /// The file.
+    pub object: ObjectQuery,
+    /// The offset of the first chunk.
+    pub offset: u64,
+}
+command!(ListChunksCommand, "object-chunks" => Vec<ObjectChunk>, NO_TIMEOUT);
+
+/// One chunk of a file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectChunk {
+    /// The offset in the file.
+    pub offset: u64,
+    /// The length in bytes.
+    pub length: u64,
+    /// The chunk's id, which is the BLAKE3 hash of its bytes.
+    pub blake3: String,
+    /// Whether the node stores the chunk.
+    pub here: bool,
+}
+
 /// Returns a page of the list of objects.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListObjectsCommand {
@@ -199,6 +227,7 @@ impl ObjectService {
             this.object(query).await
         });
         table.add(self, Self::list);
+        table.add(self, Self::list_chunks);
     }
 
     /// Stores content and waits until the content is durable.
@@ -215,12 +244,24 @@ impl ObjectService {
         let s = index.clone();
         let upload = self.blocking(move |_| Ok(s.create_temp_file()?)).await?;
         let (file, path) = upload.into_parts();
-        let mut file = tokio::fs::File::from_std(file);
+        let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+        let room = self.blocking_with(&volume, |_, it| {
+            if it.limits().current().quota.is_some() {
+                it.settle(&[crate::base::path::VolumePath::ROOT])?;
+            }
+            Ok(it.limits().measure_room()?)
+        });
+        let room = room.await?;
         while let Some(part) = bytes.next().await? {
+            len += part.len() as u64;
+            if let Some((quota, _)) = room.filter(|it| len > it.1) {
+                return Err(LimitRefusal::OverQuota(quota).into());
+            }
             file.write_all(&part).await.map_err(while_adding)?;
         }
         file.flush().await.map_err(while_adding)?;
         drop(file);
+        let _room = self.reserve_room(&volume, len).await?;
         let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
         self.record_object(&volume, (sha256, length), ObjectFate::Replicated)
             .await?;
@@ -270,12 +311,8 @@ impl ObjectService {
                 });
             }
         };
-        self.check_not_deleted(&volume, sha256)?;
+        let head = self.find_head(&volume, sha256).await?;
         let index = self.open_large_file_index(&volume).await?;
-        let head = match index.head(&sha256) {
-            Some(head) => head,
-            None => self.fetch_manifest(&volume, sha256, Ok).await?,
-        };
         let part = self.blocking(move |_| Ok(index.count_local_chunks(&head)?));
         let part = part.await?;
         Ok(ObjectStat {
@@ -288,13 +325,54 @@ impl ObjectService {
         })
     }
 
+    async fn find_head(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+    ) -> CommandResult<ManifestHead> {
+        self.check_not_deleted(volume, sha256)?;
+        match self.open_large_file_index(volume).await?.head(&sha256) {
+            Some(head) => Ok(head),
+            None => self.fetch_manifest(volume, sha256, Ok).await,
+        }
+    }
+
+    async fn list_chunks(
+        self: Arc<Self>,
+        command: ListChunksCommand,
+    ) -> CommandResult<Vec<ObjectChunk>> {
+        let volume = self.volumes.require(command.object.volume)?;
+        let Cid::File(sha256) = command.object.id else {
+            return Ok(Vec::new());
+        };
+        let head = self.find_head(&volume, Sha256(sha256)).await?;
+        self.blocking_with(&volume, move |_, volume| {
+            let (store, mut page) = (volume.chunks()?, Vec::new());
+            for place in volume
+                .chunks_from(&head, command.offset)
+                .take(LISTED_CHUNKS_MAX)
+            {
+                let place = place?;
+                page.push(ObjectChunk {
+                    offset: place.at,
+                    length: place.chunk.len.into(),
+                    blake3: place.chunk.id.to_string(),
+                    here: store.has(&place.chunk.id),
+                });
+            }
+            Ok(page)
+        })
+        .await
+    }
+
     async fn list(self: Arc<Self>, command: ListObjectsCommand) -> CommandResult<ObjectPage> {
         let volume = self.volumes.require(command.volume)?;
         let (after, silent) = match command.after {
             Some(Cid::File(sha256)) => (Some(sha256), Vec::new()),
             _ => (None, self.catch_up_with_catalogs().await),
         };
-        let batch = self.blocking(move |this| Ok(this.catalog.batch_after(volume.name(), after)));
+        let batch =
+            self.blocking(move |this| Ok(this.catalog.batch_after(volume.name(), after)?));
         let objects: Vec<_> = (batch.await?.iter())
             .map(|entry| CatalogObject {
                 id: Cid::File(entry.sha256),

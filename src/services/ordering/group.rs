@@ -58,6 +58,8 @@ struct GroupHints {
     voters: Option<(VoterSets, Vec<NodeId>)>,
     lacks_majority_since: Option<Instant>,
     has_copied_log: bool,
+    /// Whether this node's voter must run even if the setting does not list it. `None` until that is known.
+    is_needed: Option<bool>,
     /// Why and when this node's voter has last failed.
     failure: Option<(String, Instant)>,
 }
@@ -75,11 +77,17 @@ impl VoterGroup {
         decoded.get_or_insert_with(decode).1.clone()
     }
 
-    /// Tells the network whether the cell has ordered directories.
+    /// Tells the network whether the cell has ordered directories or limits of volumes.
     pub(crate) fn refuse_old_releases(&self) {
+        let has_limits = self
+            .settings
+            .current()
+            .list(crate::services::limits::SETTING_PREFIX)
+            .next()
+            .is_some();
         self.state
             .refuses_old_releases
-            .store(self.config().is_some(), Ordering::Relaxed);
+            .store(has_limits || self.config().is_some(), Ordering::Relaxed);
     }
 
     fn hints(&self, config: &OrderingConfig) -> std::sync::MutexGuard<'_, GroupHints> {
@@ -101,6 +109,25 @@ impl VoterGroup {
             .clone()
             .filter(|it| it.1 == config.voters);
         known.map_or_else(|| VoterSets(vec![config.voters.clone()]), |it| it.0)
+    }
+
+    /// Returns whether this node's voter runs although the setting does not list it. Concurrent changes of
+    /// the setting can drop a voter from it, so only the log can dismiss one.
+    pub(super) fn is_unlisted_voter(&self, config: &OrderingConfig) -> bool {
+        !config.voters.contains(&self.members.id())
+            && *self
+                .hints(config)
+                .is_needed
+                .get_or_insert_with(|| self.dir_of(config).exists())
+    }
+
+    /// Lets this node's voter stop, until the setting lists it or another voter sends it a message.
+    pub(super) fn dismiss_voter(&self, config: &OrderingConfig) {
+        self.hints(config).is_needed = Some(false);
+    }
+
+    fn takes_part(&self, config: &OrderingConfig) -> bool {
+        config.voters.contains(&self.members.id()) || self.is_unlisted_voter(config)
     }
 
     /// Returns the connected members and this node.
@@ -159,7 +186,9 @@ impl VoterGroup {
                 .hints(&config)
                 .lacks_majority_since
                 .map(|it| it.elapsed());
+            let unlisted = self.is_unlisted_voter(&config).then(|| self.members.id());
             if absent_for > Some(ABSENCE_PATIENCE)
+                && unlisted.is_none()
                 && let Some(why) = self.describe_absence(&config)
             {
                 return Err(why);
@@ -167,8 +196,13 @@ impl VoterGroup {
             let leader = self.hints(&config).leader;
             let target = leader.or_else(|| {
                 let reachable = self.reachable();
-                let candidates =
-                    Vec::from_iter(config.voters.iter().filter(|it| reachable.contains(it)));
+                let candidates = Vec::from_iter(
+                    config
+                        .voters
+                        .iter()
+                        .chain(&unlisted)
+                        .filter(|it| reachable.contains(it)),
+                );
                 turn += 1;
                 candidates
                     .get(turn % candidates.len().max(1))
@@ -233,14 +267,17 @@ impl VoterGroup {
         table.serve(
             self,
             |this, peer, VoterRequest(group, message)| async move {
-                match this.members.may_write(peer) {
-                    true => this.own_voter(group).await?.receive(message).await,
-                    false => Err("the member may not vote".to_owned()),
+                if !this.members.may_write(peer) {
+                    return Err("the member may not vote".to_owned());
                 }
+                if let Some(config) = this.config().filter(|it| it.group == group) {
+                    this.hints(&config).is_needed = Some(true);
+                }
+                this.own_voter(group).await?.receive(message).await
             },
         );
         table.serve(self, |this, peer, GroupRequest(group, call)| async move {
-            match matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(_))
+            match matches!(call, GroupCall::Write(_) | GroupCall::SetVoters(..))
                 && !this.members.may_write(peer)
             {
                 true => Err("the member may not write".to_owned()),
@@ -249,8 +286,10 @@ impl VoterGroup {
         });
     }
 
-    fn dir(&self) -> PathBuf {
-        self.options.state.join("ordering")
+    fn dir_of(&self, config: &OrderingConfig) -> PathBuf {
+        self.options
+            .state
+            .join(format!("ordering/{:016x}", config.group))
     }
 
     /// Returns this node's voter if it runs.
@@ -265,11 +304,9 @@ impl VoterGroup {
         if let Some(running) = voter.as_ref().filter(|it| it.group == group) {
             return Ok(running.clone());
         }
-        let is_listed =
-            |it: &OrderingConfig| it.group == group && it.voters.contains(&self.members.id());
         let config = self
             .config()
-            .filter(is_listed)
+            .filter(|it| it.group == group && self.takes_part(it))
             .ok_or("this node is no voter of the group")?;
         let failure = self.hints(&config).failure.clone();
         if let Some((why, _)) = failure.filter(|it| it.1.elapsed() < RESTART_PAUSE) {
@@ -279,11 +316,12 @@ impl VoterGroup {
             earlier.stop().await;
         }
         // A caller can be dropped at any moment, and must not leave a second instance on the same files.
-        let dir = self.dir().join(format!("{group:016x}"));
+        let dir = self.dir_of(&config);
         let start = LocalVoter::start(self.members.clone(), &config, dir);
         let started =
             tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(start));
         let started = started.inspect_err(|why| self.note_failure(&config, why))?;
+        self.hints(&config).is_needed = Some(true);
         Ok(voter.insert(Arc::new(started)).clone())
     }
 
@@ -294,18 +332,16 @@ impl VoterGroup {
         self.hints(config).failure = Some((why.to_owned(), Instant::now()));
     }
 
-    /// Runs the timers of this node's voter, and starts and stops it as the setting says.
+    /// Runs the timers of this node's voter, and starts and stops it.
     pub(super) async fn run(&self) {
         let mut settings = self.settings.watch();
         loop {
             settings.mark_unchanged();
             let config = self.config();
             let mut running = self.state.voter.lock().await;
-            let is_listed = config
-                .as_ref()
-                .is_some_and(|it| it.voters.contains(&self.members.id()));
+            let takes_part = config.as_ref().is_some_and(|it| self.takes_part(it));
             let is_current = |voter: &LocalVoter| {
-                is_listed && config.as_ref().is_some_and(|it| it.group == voter.group)
+                takes_part && config.as_ref().is_some_and(|it| it.group == voter.group)
             };
             if let Some(ended) = running.take_if(|it| !is_current(it) || it.failure().is_some()) {
                 config
@@ -319,7 +355,7 @@ impl VoterGroup {
                 let _the_sender_outlives_the_job = settings.changed().await;
                 continue;
             };
-            if is_listed && let Ok(voter) = self.own_voter(config.group).await {
+            if takes_part && let Ok(voter) = self.own_voter(config.group).await {
                 voter.tick().await;
                 self.hints(&config).has_copied_log = voter.log.is_copy();
             }
@@ -328,7 +364,7 @@ impl VoterGroup {
                 let since = &mut self.hints(&config).lacks_majority_since;
                 *since = is_absent.then(|| since.unwrap_or_else(Instant::now));
             }
-            sleep(if is_listed { TICK } else { 5 * TICK }).await;
+            sleep(if takes_part { TICK } else { 5 * TICK }).await;
         }
     }
 }

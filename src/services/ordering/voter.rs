@@ -266,14 +266,14 @@ impl LocalVoter {
             ));
         }
         self.raft.ensure_linearizable().await.ok()?;
-        if let GroupCall::SetVoters(voters) = call {
-            return Some(self.begin_change(&voters));
+        if let GroupCall::SetVoters(from, voters) = call {
+            return Some(self.begin_change(&from, &voters));
         }
         let age_max = self.leads_for() + (LEASE_TIME - RENEWAL_GRACE);
         let applied = lock(&self.registers.applied);
         let registers = &applied.registers;
         Some(match call {
-            GroupCall::Write(_) | GroupCall::SetVoters(_) => return None,
+            GroupCall::Write(_) | GroupCall::SetVoters(..) => return None,
             GroupCall::Read(leases) => {
                 let read = |it| {
                     Some((
@@ -298,7 +298,7 @@ impl LocalVoter {
     }
 
     /// Starts a change of the voters, unless one is running or has just failed.
-    fn begin_change(&self, voters: &[NodeId]) -> GroupReply {
+    fn begin_change(&self, from: &VoterSets, voters: &[NodeId]) -> GroupReply {
         let Ok(mut failure) = self.change.clone().try_lock_owned() else {
             return GroupReply::Changing(None);
         };
@@ -308,6 +308,10 @@ impl LocalVoter {
             return GroupReply::Changed;
         } else if earlier.is_some() {
             return GroupReply::Changing(earlier);
+        } else if self.voters() != *from && self.voters().0.last().is_none_or(|it| it != voters) {
+            return GroupReply::Changing(Some(
+                "another change of the voters came between".to_owned(),
+            ));
         }
         let (raft, voters) = (
             self.raft.clone(),

@@ -133,13 +133,8 @@ impl OrderingService {
             &Vec::from_iter(config.directories.iter().map(|it| it.0.clone())),
         )?;
         self.spread_accepted(&config, &voters).await?;
-        let both = BTreeSet::from_iter(
-            self.group
-                .voters(&config)
-                .all()
-                .into_iter()
-                .chain(voters.clone()),
-        );
+        let from = self.group.voters(&config);
+        let both = BTreeSet::from_iter(from.all().into_iter().chain(voters.clone()));
         self.list_voters(config.group, both.into_iter().collect())
             .await?;
         let (began, wanted) = (Instant::now(), VoterSets(vec![voters.clone()]));
@@ -150,7 +145,7 @@ impl OrderingService {
         loop {
             let reply = self
                 .group
-                .call(GroupCall::SetVoters(voters.clone()))
+                .call(GroupCall::SetVoters(from.clone(), voters.clone()))
                 .await
                 .map_err(unfinished)?;
             match reply {
@@ -161,7 +156,12 @@ impl OrderingService {
                 {
                     break;
                 }
-                GroupReply::Changing(Some(why)) => return Err(unfinished(why)),
+                GroupReply::Changing(Some(why)) => {
+                    if let Ok(current) = self.current_voters().await {
+                        self.list_voters(config.group, current).await?;
+                    }
+                    return Err(unfinished(why));
+                }
                 _ if began.elapsed() > CHANGE_TIMEOUT => {
                     return Err(unfinished("it takes too long".to_owned()));
                 }
@@ -170,6 +170,21 @@ impl OrderingService {
         }
         self.spread_accepted(&config, &voters).await?;
         self.list_voters(config.group, voters).await
+    }
+
+    /// Asks the log about this node if its voter runs without being listed: lists it again, or stops it.
+    pub(super) async fn settle_own_vote(self: &Arc<Self>) -> CommandResult<()> {
+        let Some(config) = self.config().filter(|it| self.group.is_unlisted_voter(it)) else {
+            return Ok(());
+        };
+        match self.current_voters().await {
+            Ok(voters) if voters.contains(&self.members.id()) => {
+                self.list_voters(config.group, voters).await?
+            }
+            Ok(_) => self.group.dismiss_voter(&config),
+            Err(_without_a_majority) => {}
+        }
+        Ok(())
     }
 
     /// Returns the voters by the log, if a majority answers.

@@ -75,8 +75,9 @@ pub(super) enum GroupCall {
     Read(Vec<LeaseId>),
     FindAnswer(LeaseId, [u8; 16]),
     ListPathLocks(Vec<LeaseId>),
-    /// Begins a change of the voters, unless one is running. The answers show its progress.
-    SetVoters(Vec<NodeId>),
+    /// Begins a change from the first voters to the second, unless one is running. The answers show its
+    /// progress.
+    SetVoters(VoterSets, Vec<NodeId>),
 }
 
 /// The result of a [`GroupCall`].

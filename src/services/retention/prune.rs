@@ -19,6 +19,7 @@ use crate::services::copies::keep::KeepService;
 use crate::services::copies::placement::PlacementService;
 use crate::services::copies::scan_queue::ScanQueue;
 use crate::services::inventory::InventoryService;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::volume::removal::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 
@@ -74,6 +75,8 @@ impl RepositoryPruner {
         }
         let _one_at_a_time = self.state.removal.lock().await;
         let removed = async {
+            // A prune would take the manifests of content that the node cannot see.
+            ContentDisk(&self.keep.options.state).require_presence()?;
             self.prune_if_needed(volume).await?;
             self.eraser
                 .blocking_with(volume, PurgeEraser::erase_purged_files)

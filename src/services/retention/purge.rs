@@ -130,6 +130,9 @@ impl PurgeService {
             report.purges = self.tracker.list_purges(&volume, &accepted.await?).await?;
             return Ok(report);
         }
+        if !request.dry_run {
+            volume.limits().require_unprotected(format!("/{path}"))?;
+        }
         self.presence.require_support("purge").await?;
         self.check_releases(&volume).await?;
         if self.mirrors.has_mirror(volume.name()) {
@@ -249,8 +252,10 @@ impl PurgeService {
             return Err(CommandError::failed(what)
                 .hint("delete those files first, or spare all current content with --before 0s"));
         }
-        let mut hashes = plan.hashes();
-        if let Some(sha256) = hashes.find(|it| self.eraser.object_len(volume, it).is_some()) {
+        for sha256 in plan.hashes() {
+            if self.eraser.object_len(volume, &sha256)?.is_none() {
+                continue;
+            }
             let id = Cid::File(sha256.0);
             let what =
                 format!("nothing was purged: content of {path} is also stored by id, as {id}");

@@ -232,7 +232,7 @@ impl ContentSurveyor {
         for (ref sha256, heads) in heads {
             let history = index.contents().get(sha256);
             let mut files = history.into_iter().flat_map(|it| it.files.keys());
-            let object = self.objects.catalog.entry(volume.name(), &sha256.0);
+            let object = self.objects.catalog.entry(volume.name(), &sha256.0)?;
             let uploaded_ms = recent_uploads
                 .get(sha256)
                 .max(earlier_uploads.get(&sha256.0));

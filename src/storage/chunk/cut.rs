@@ -250,6 +250,21 @@ pub fn chunk_file_into(file: &File, on_chunk: &mut ChunkCallback<'_>) -> io::Res
     chunk_file_with(&CdcChunker::standard(), file, on_chunk)
 }
 
+/// Like [`chunk_file_into`], for content in memory.
+///
+/// # Errors
+/// Fails if `on_chunk` fails.
+pub fn chunk_bytes_into(bytes: &[u8], on_chunk: &mut ChunkCallback<'_>) -> io::Result<ChunkedFile> {
+    let (mut chunks, mut hash) = (Vec::new(), Sha256Hasher::default());
+    CdcChunker::standard().split_chunks(bytes, true, &mut chunks, on_chunk)?;
+    hash.update(bytes);
+    Ok(ChunkedFile {
+        len: bytes.len() as u64,
+        sha256: Sha256(hash.finish()),
+        chunks,
+    })
+}
+
 /// Receives a chunk and the chunk's bytes.
 pub type ChunkCallback<'a> = dyn FnMut(&ChunkRef, &[u8]) -> io::Result<()> + 'a;
 

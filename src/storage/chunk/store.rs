@@ -22,6 +22,7 @@
 //! Descriptors: packs and containers with unflushed data stay open, up to 64. Exceeding the limit
 //! triggers a flush. Reads open and close the file.
 
+mod absorb;
 mod container;
 mod disk;
 mod flush;

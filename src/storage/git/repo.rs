@@ -438,7 +438,7 @@ impl BareRepo {
     }
 
     /// Returns whether an object is a blob, if possible without reading the object.
-    pub(super) fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
+    pub(crate) fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
         let header =
             self.search_packs(|h| Ok(gix::odb::Header::try_header(h, id).ok().flatten()))?;
         Ok(match header {

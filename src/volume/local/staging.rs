@@ -31,6 +31,8 @@ pub(crate) struct StagedFile {
     source: InodeContent,
     /// The prehash generation of a copied overlay file. A thaw changes the generation.
     generation: u64,
+    /// The count of writes to an overlay file before it was copied.
+    writes: u64,
     /// The file is a hard link to the source's overlay file, and so receives all writes.
     is_shared: bool,
 }
@@ -72,9 +74,9 @@ impl StagedFile {
                 !new.needs_thaw() && new.metadata()?.ino() == self.file.metadata()?.ino()
             }
             (Overlay(old), Overlay(new)) => {
-                Arc::ptr_eq(old, new)
-                    && new.is_frozen()
-                    && new.prehash_generation() == self.generation
+                let is_still_frozen =
+                    new.is_frozen() && new.prehash_generation() == self.generation;
+                Arc::ptr_eq(old, new) && (is_still_frozen || new.write_count() == self.writes)
             }
             _ => false,
         })
@@ -118,17 +120,18 @@ impl LocalTree {
         }
         let number = self.staged.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("staged-{number}"));
-        let (generation, is_shared) = match &source {
+        let (generation, writes, is_shared) = match &source {
             InodeContent::Overlay(overlay) => {
-                let generation = overlay.prehash_generation();
+                let (generation, writes) = (overlay.prehash_generation(), overlay.write_count());
                 // A frozen file is, or becomes, a container, which local writes must not change.
-                let is_shared = !overlay.needs_thaw();
-                if is_shared {
-                    fs::hard_link(overlay.path(), &path).map_err(local_error)?;
-                }
-                (generation, is_shared)
+                let is_shared = !overlay.needs_thaw()
+                    && match fs::hard_link(overlay.path(), &path) {
+                        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => false,
+                        linked => linked.map(|()| true).map_err(local_error)?,
+                    };
+                (generation, writes, is_shared)
             }
-            _ => (0, false),
+            _ => (0, 0, false),
         };
         let mut options = File::options();
         options.read(true).write(true).create_new(!is_shared);
@@ -138,6 +141,7 @@ impl LocalTree {
             file: Arc::new(file),
             source,
             generation,
+            writes,
             is_shared,
         };
         if !is_shared {

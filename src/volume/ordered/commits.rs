@@ -104,7 +104,7 @@ impl VolumeWorker<'_> {
         let locked = self.volume.lock().locked_ordered_files();
         for id in locked {
             if base.state.record(src, id)? != new.state.record(src, id)? {
-                return Err(LeaseRefusal::InUse("this node".to_owned()).into());
+                return Err(LeaseRefusal::FileLocked.into());
             }
         }
         Ok(())

@@ -23,12 +23,27 @@ pub fn namespaces(_arguments: TokenStream, test: TokenStream) -> TokenStream {
 /// Skips the test unless `gitea` is in `PATH` or among cargo's programs. Stands above `#[test]`.
 #[proc_macro_attribute]
 pub fn gitea(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    skip_without("gitea", test)
+}
+
+/// Like [`macro@gitea`], for Kubo's program `ipfs`.
+#[proc_macro_attribute]
+pub fn kubo(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    skip_without("ipfs", test)
+}
+
+fn skip_without(program: &str, test: TokenStream) -> TokenStream {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let cargo = variable("CARGO_HOME").or_else(|| Some(variable("HOME")?.join(".cargo")));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs = std::env::split_paths(&path).chain(cargo.map(|it| it.join("bin")));
-    let is_missing = !dirs.any(|dir| dir.join("gitea").exists());
-    skip_if(is_missing, "gitea is not installed", String::new(), test)
+    let is_missing = !dirs.any(|dir| dir.join(program).exists());
+    skip_if(
+        is_missing,
+        &format!("{program} is not installed"),
+        String::new(),
+        test,
+    )
 }
 
 fn skip_under(switch: &str, test: TokenStream) -> TokenStream {

@@ -164,6 +164,9 @@ impl HandleTable {
                 // A client that may not write learns that before it sends anything.
                 tree.check_draft(&file.opened_at)?;
             }
+            if found.is_some() && has(open_flag::WRITE | open_flag::TRUNCATE) {
+                tree.check_overwrite(&file.opened_at).await?;
+            }
             if has(open_flag::EXCLUSIVE) && found.is_none() && tree.is_ordered(&file.opened_at) {
                 // The name is a lock there, so the open itself must decide who gets it.
                 file.save(tree, true).await?;

@@ -253,6 +253,11 @@ impl<'a> SftpTree<'a> {
         Ok(self.files.check_draft(&call, &path)?)
     }
 
+    pub(super) async fn check_overwrite(&self, path: &SftpPath) -> SftpResult<()> {
+        let (mut call, path) = self.begin_call(path)?;
+        Ok(self.files.check_overwrite(&mut call, path).await?)
+    }
+
     pub(super) fn is_ordered(&self, path: &SftpPath) -> bool {
         self.begin_call(path)
             .is_ok_and(|(call, path)| self.files.is_ordered(&call, &path))

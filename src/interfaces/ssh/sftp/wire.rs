@@ -135,6 +135,7 @@ impl From<FilesError> for SftpFailure {
             | FilesError::OutOfScope(..)
             | FilesError::ReadOnlyNode
             | FilesError::NotApproved(_)
+            | FilesError::Limit(crate::base::volume_limits::LimitRefusal::Protected(_))
             | FilesError::Path(PathRefusal::Reserved(_) | PathRefusal::InvalidAttributes(..)) => {
                 Self::denied(error)
             }

@@ -4,6 +4,7 @@ use maud::{Markup, html};
 
 use super::frame;
 use crate::base::duration;
+use crate::base::readable::format_bytes;
 use crate::base::readable::format_seconds;
 use crate::interfaces::web::address::PageAddress;
 use crate::interfaces::web::error::PageResult;
@@ -11,6 +12,7 @@ use crate::interfaces::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::interfaces::web::request::PageRequest;
 use crate::interfaces::web::widgets::{badge, copyable, name, names, time};
 use crate::services::health::commands::StatusCommand;
+use crate::services::health::reports::NodeStatus;
 use crate::services::members::commands::{
     AdmitCommand, InviteCommand, MembersCommand, ReadOnlyInviteCommand,
 };
@@ -21,7 +23,7 @@ const DAY_S: u64 = 86_400;
 pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let mut members = request.run(MembersCommand).await?;
     members.sort_by_key(|it| (it.state != "pending", it.state != "member", it.name.clone()));
-    let ordering = request.run(StatusCommand).await?.ordering;
+    let status = request.run(StatusCommand).await?;
     let content = html! {
         div.columns {
             form.card.stacked method="post" action="invite" {
@@ -62,10 +64,46 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
             }
             p.muted { "To remove a machine that is gone for good, run " code { "cellfs node forget NAME" } "." }
         }
-        @if let Some(ordering) = &ordering { (describe_ordering(ordering)) }
+        @if let Some(ordering) = &status.ordering { (describe_ordering(ordering)) }
+        (describe_storage(&status))
     };
     // A machine that asks to join causes no event.
     Ok(frame("cell", &content).polled_every(3))
+}
+
+fn describe_storage(status: &NodeStatus) -> Markup {
+    let limited = Vec::from_iter(
+        status
+            .volumes
+            .iter()
+            .filter_map(|it| Some((&it.name, it.limits.as_ref()?))),
+    );
+    html! {
+        @if !limited.is_empty() || status.content_disk.is_some() {
+            section #storage.card data-live {
+                h2 { "Storage" }
+                @if !limited.is_empty() {
+                    table.records {
+                        thead { tr { th { "Volume" } th { "Quota" } th { "Protected" } } }
+                        tbody { @for (volume, limits) in limited { tr {
+                            th scope="row" { (name(volume)) }
+                            td data-label="Quota" { (limits.describe_use()) }
+                            td data-label="Protected" { @if limits.protected { "Yes" } @else { "No" } }
+                        } } }
+                    }
+                }
+                @if let Some(disk) = &status.content_disk {
+                    p {
+                        "This machine keeps large files in " (name(disk.dir.display().to_string())) " "
+                        @match disk.free_bytes {
+                            Some(free) => { "(" (format_bytes(free)) " free)" }
+                            None => (badge("red", "Missing")),
+                        }
+                    }
+                }
+            }
+        }
+    }
 }
 
 fn describe_ordering(ordering: &OrderingStatus) -> Markup {

@@ -16,9 +16,13 @@ use crate::services::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::volume::{Volume, VolumeResult};
 
 impl KeepService {
-    pub(crate) fn live_object(&self, volume: &Volume, sha256: &[u8; 32]) -> Option<CatalogEntry> {
-        let entry = self.objects.catalog.entry(volume.name(), sha256);
-        entry.filter(|entry| entry.fate != ObjectFate::Deleted)
+    pub(crate) fn live_object(
+        &self,
+        volume: &Volume,
+        sha256: &[u8; 32],
+    ) -> VolumeResult<Option<CatalogEntry>> {
+        let entry = self.objects.catalog.entry(volume.name(), sha256)?;
+        Ok(entry.filter(|entry| entry.fate != ObjectFate::Deleted))
     }
 
     fn merge_with_object(
@@ -26,13 +30,13 @@ impl KeepService {
         volume: &Volume,
         file: &StoredItem,
         basis: KeepBasis,
-    ) -> StoredItem {
+    ) -> VolumeResult<StoredItem> {
         let (mut file, number) = (file.clone(), basis.number.count());
         let is_lower = file.copies.is_some() && file.copies < number;
-        if is_lower && self.live_object(volume, &file.sha256).is_some() {
+        if is_lower && self.live_object(volume, &file.sha256)?.is_some() {
             file.copies = number;
         }
-        file
+        Ok(file)
     }
 
     /// Returns the files as of the last scan.
@@ -53,7 +57,7 @@ impl KeepService {
     ) -> VolumeResult<Option<StoredItem>> {
         let (files, basis) = self.scanned_items(volume)?;
         if let Some(file) = files.get(head) {
-            return Ok(Some(self.merge_with_object(volume, file, basis)));
+            return Ok(Some(self.merge_with_object(volume, file, basis)?));
         }
         if let Some(version) = self.known_old_versions(volume).find(head) {
             return Ok(Some(version.clone()));
@@ -61,7 +65,7 @@ impl KeepService {
         if basis.number == CopyNumber::All {
             return Ok(None);
         }
-        let entry = self.live_object(volume, &volume.manifest_head(head)?.sha256.0);
+        let entry = self.live_object(volume, &volume.manifest_head(head)?.sha256.0)?;
         Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
     }
 
@@ -74,9 +78,9 @@ impl KeepService {
         let head = self.objects.object_head(volume, sha256)?;
         let (basis, (files, _)) = (self.keep_basis(volume.name()), self.scanned_items(volume)?);
         if let Some(file) = head.and_then(|head| files.get(&head)) {
-            return Ok(Some(self.merge_with_object(volume, file, basis)));
+            return Ok(Some(self.merge_with_object(volume, file, basis)?));
         }
-        if let Some(entry) = self.live_object(volume, &sha256) {
+        if let Some(entry) = self.live_object(volume, &sha256)? {
             return Ok(Some(StoredItem::of_object(&entry, head, basis)));
         }
         let old = self.known_old_versions(volume);
@@ -95,7 +99,7 @@ impl KeepService {
         let mut sorted: Vec<_> = files.values().filter(|it| it.copies.is_some()).collect();
         sorted.sort_unstable_by_key(|it| (it.slot, it.head));
         for file in sorted {
-            visit(&self.merge_with_object(volume, file, basis));
+            visit(&self.merge_with_object(volume, file, basis)?);
         }
         if basis.number != CopyNumber::All {
             self.objects.visit_objects(volume, |entry, head| {

@@ -2,8 +2,9 @@
 //!
 //! Tasks: one job, which also copies the catalogs and sleeps while nothing changes.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use tokio::time::sleep;
@@ -31,7 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 impl KeepService {
     /// Runs until the node stops.
     pub(crate) async fn fetch_objects(self: Arc<Self>) {
-        let (mut examined, mut wanted) = (FeedCursor::default(), Vec::new());
+        // Only the bounds of the pages with unfinished work are kept, so memory does not follow the catalog.
+        let (mut examined, mut wanted) = (FeedCursor::default(), Vec::<Range<FeedCursor>>::new());
         // Without a number of copies, this job fetches the objects. With one, the placement does.
         let fetches_objects =
             || self.roles.cell_copies() == CopyNumber::All && !self.roles.is_going();
@@ -44,23 +46,29 @@ impl KeepService {
             }
             while examined != self.objects.catalog.end() {
                 self.passes.request_pass();
-                let page = self.objects.catalog.page_after(examined);
-                examined = page.next;
+                let next = self.objects.catalog.end_of_page(examined);
                 if is_fetching && self.roles.shown_keep_policy() == KeepPolicy::All {
-                    let entries = page.entries.into_iter();
-                    wanted.extend(entries.filter(|it| it.fate != ObjectFate::Deleted));
+                    wanted.push(examined..next);
                 }
+                examined = next;
             }
             if let Some(peers) = self.members.peers().filter(|_| !examined.is_at_start())
                 && let Err(error) = peers.set_state(GOSSIP_KEY, &examined.to_string())
             {
                 jobs::note_error("cannot gossip the object catalog", error);
             }
-            wanted = self.request_objects(wanted).await;
+            let began = Instant::now();
+            for page in std::mem::take(&mut wanted) {
+                if !self.request_page(&page).await {
+                    wanted.push(page);
+                }
+            }
+            // Many objects that no connected node has must not keep the node busy.
+            let pause = RETRY_INTERVAL.max(4 * began.elapsed());
             jobs::note_run();
             tokio::select! {
                 () = self.objects.sync.changed.notified() => {}
-                () = sleep(RETRY_INTERVAL), if !is_complete || !wanted.is_empty() => {}
+                () = sleep(pause), if !is_complete || !wanted.is_empty() => {}
             }
         }
     }
@@ -77,7 +85,7 @@ impl KeepService {
             let key = format!("{VOLUME_KEY_PREFIX}{name}");
             if volume.view().heads.is_empty()
                 && peers.own_state(&key).is_none()
-                && !catalog.batch_after(name, None).is_empty()
+                && catalog.has_objects(name)
             {
                 is_complete &= peers.set_state(&key, "").is_ok();
             }
@@ -99,12 +107,29 @@ impl KeepService {
         is_complete
     }
 
-    /// Starts the downloads of objects. Returns the objects that no connected member knows.
-    async fn request_objects(self: &Arc<Self>, entries: Vec<CatalogEntry>) -> Vec<CatalogEntry> {
+    /// Starts the downloads of a page's objects. Returns false if no connected member knows one of them.
+    async fn request_page(self: &Arc<Self>, page: &Range<FeedCursor>) -> bool {
+        if !self.members.has_connected_peers() {
+            return false;
+        }
+        let page = page.clone();
+        let read = self
+            .objects
+            .blocking(move |it| Ok(it.catalog.read_page(page)?));
+        let Some(mut entries) = jobs::try_round("cannot read the object catalog", read).await
+        else {
+            return false;
+        };
+        entries.retain(|it| it.fate != ObjectFate::Deleted);
         let volumes = &self.volumes.all();
         let request = |entry: CatalogEntry| async move {
             let volume = volumes.iter().find(|it| entry.is_in(it.name()))?.clone();
-            if self.objects.catalog.entry(volume.name(), &entry.sha256) != Some(entry)
+            if self
+                .objects
+                .catalog
+                .entry(volume.name(), &entry.sha256)
+                .ok()?
+                != Some(entry)
                 || !self.keeps_all_objects(&volume)
             {
                 return Some(());
@@ -122,9 +147,11 @@ impl KeepService {
             };
             self.blocking(move |this| Ok(start(this))).await.ok()?.ok()
         };
-        let attempt = |entry| async move { request(entry).await.is_none().then_some(entry) };
-        let attempts = futures::stream::iter(entries).map(attempt);
-        let failed: Vec<_> = attempts.buffer_unordered(CONCURRENCY).collect().await;
-        failed.into_iter().flatten().collect()
+        let attempts = futures::stream::iter(entries)
+            .map(request)
+            .buffer_unordered(CONCURRENCY);
+        attempts
+            .fold(true, |all, it| std::future::ready(all && it.is_some()))
+            .await
     }
 }

@@ -95,7 +95,7 @@ impl KeepService {
                     None => self.objects.object_head(volume, version.sha256.0)?,
                     head => head,
                 };
-                let is_object = self.live_object(volume, &version.sha256.0).is_some();
+                let is_object = self.live_object(volume, &version.sha256.0)?.is_some();
                 if is_object && basis.number != CopyNumber::All
                     || head.is_some_and(|head| files.contains_key(&head))
                 {

@@ -135,7 +135,7 @@ impl KeepService {
         let mut state = lock(&state);
         let w = state.plan(v, m, &self.roles.tags)?;
         if w.has_new_items {
-            if state.items.values().any(|item| item.copies.is_some()) {
+            if w.has_numbers {
                 self.passes.activate();
             }
             self.passes.request_pass();

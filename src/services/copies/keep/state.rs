@@ -79,8 +79,10 @@ pub(super) struct KeepPlan {
     /// Wanted versions, paired with the previous version.
     pub(super) wanted: Vec<(Oid, Option<Oid>)>,
     pub(super) unwanted: Vec<Oid>,
-    /// Whether `KeepState::items` was built anew.
+    /// Whether `KeepState::items` has changed.
     pub(super) has_new_items: bool,
+    /// Whether a changed item has a number of copies.
+    pub(super) has_numbers: bool,
 }
 
 /// The retention rules and decisions for a volume.
@@ -89,6 +91,10 @@ pub(crate) struct KeepState {
     pub(crate) rules: PinRules,
     pub(crate) basis: KeepBasis,
     files: BTreeMap<FileId, TrackedFile>,
+    /// The versions of `files`, each with a file that has it.
+    holders: BTreeSet<(Oid, Option<FileId>)>,
+    /// The versions that `items` lacks because their manifest was unreadable.
+    undescribed: Vec<Oid>,
     /// The rules, the tags or the basis have changed.
     pub(super) is_stale: bool,
     /// Whether any file may have a number of copies. Until then, `items` is empty.
@@ -139,37 +145,67 @@ impl KeepState {
 
     /// Describes the versions in the view, assuming that the cell's number is `number`.
     pub(crate) fn items_under(&self, volume: &Volume, number: CopyNumber) -> StoredItems {
-        let mut items = StoredItems::new();
-        for (id, file) in &self.files {
-            let copies = file.rule.number.unwrap_or(number).count();
-            for head in &file.heads {
-                // Of several files with equal content, the first gives the slot.
-                if let Some(item) = items.get_mut(head) {
-                    item.copies = item.copies.zip(copies).map(|(one, other)| one.max(other));
-                    item.stance = item.stance.max(file.rule.stance);
-                    continue;
+        let describe = |head| Some((head, self.describe(volume, head, number)?));
+        self.visible().into_iter().filter_map(describe).collect()
+    }
+
+    /// Lists the files that have a version.
+    fn holders_of(&self, head: Oid) -> impl Iterator<Item = (FileId, &TrackedFile)> {
+        let holders = self
+            .holders
+            .range((head, None)..)
+            .take_while(move |it| it.0 == head);
+        holders.filter_map(|it| Some((it.1?, self.files.get(&it.1?)?)))
+    }
+
+    /// Describes one version. Of several files with equal content, the first gives the slot.
+    fn describe(&self, volume: &Volume, head: Oid, number: CopyNumber) -> Option<StoredItem> {
+        let copies_of = |file: &TrackedFile| file.rule.number.unwrap_or(number).count();
+        let mut holders = self.holders_of(head);
+        let (id, file) = holders.next()?;
+        let known = self.items.get(&head).map(|it| (it.sha256, it.len));
+        let read = || volume.manifest_head(&head).map(|it| (it.sha256.0, it.len));
+        let (sha256, len) = known.or_else(|| read().ok())?;
+        let mut item = StoredItem {
+            sha256,
+            len,
+            slot: slot_of(id.branch, id.n),
+            copies: copies_of(file),
+            tags: file.rule.tags.clone(),
+            stance: file.rule.stance,
+            written_ms: file.written_ms,
+            head: Some(head),
+            previous: file.previous,
+            kind: ItemKind::File,
+        };
+        for (_, other) in holders {
+            item.copies = item
+                .copies
+                .zip(copies_of(other))
+                .map(|(one, other)| one.max(other));
+            item.stance = item.stance.max(other.rule.stance);
+        }
+        Some(item)
+    }
+
+    /// Describes the changed versions anew. Returns whether one has a number of copies.
+    fn update_items(&mut self, volume: &Volume, changed: &BTreeSet<Oid>) -> bool {
+        let mut has_numbers = false;
+        for head in changed
+            .iter()
+            .copied()
+            .chain(std::mem::take(&mut self.undescribed))
+        {
+            match self.describe(volume, head, self.basis.number) {
+                Some(item) => {
+                    has_numbers |= item.copies.is_some();
+                    Arc::make_mut(&mut self.items).insert(head, item);
                 }
-                let known = self.items.get(head).map(|it| (it.sha256, it.len));
-                let read = || volume.manifest_head(head).map(|it| (it.sha256.0, it.len));
-                let Some((sha256, len)) = known.or_else(|| read().ok()) else {
-                    continue;
-                };
-                let item = StoredItem {
-                    sha256,
-                    len,
-                    slot: slot_of(id.branch, id.n),
-                    copies,
-                    tags: file.rule.tags.clone(),
-                    stance: file.rule.stance,
-                    written_ms: file.written_ms,
-                    head: Some(*head),
-                    previous: file.previous,
-                    kind: ItemKind::File,
-                };
-                items.insert(*head, item);
+                None if self.holders_of(head).next().is_some() => self.undescribed.push(head),
+                None => drop(Arc::make_mut(&mut self.items).remove(&head)),
             }
         }
-        items
+        has_numbers
     }
 
     /// Returns whether a rule of this node keeps a version, or the version has no number of copies.
@@ -227,6 +263,10 @@ impl KeepState {
             let before = self.files.remove(id).unwrap_or_default();
             let is_base = |head: &&Oid| !heads.contains(head) && v.is_retained(head);
             let base = before.heads.iter().find(is_base).copied();
+            for head in &before.heads {
+                self.holders.remove(&(*head, Some(*id)));
+            }
+            self.holders.extend(heads.iter().map(|it| (*it, Some(*id))));
             changed.extend(before.heads);
             if !heads.is_empty() {
                 let file = TrackedFile {
@@ -252,15 +292,15 @@ impl KeepState {
             return Ok(out);
         }
         if self.is_placed {
-            self.items = Arc::new(self.items_under(v, self.basis.number));
+            out.has_numbers = self.update_items(v, &changed);
             out.has_new_items = true;
         }
-        let (wanted, shown) = (self.wanted(), self.visible());
+
         for head in changed {
-            if wanted.contains(&head) {
+            if self.holders_of(head).any(|it| it.1.is_wanted) {
                 out.wanted.push((head, over.get(&head).copied().flatten()));
             } else if !self.arriving.contains(&head)
-                && (!self.keeps_old_versions() || shown.contains(&head))
+                && (!self.keeps_old_versions() || self.holders_of(head).next().is_some())
             {
                 out.unwanted.push(head);
             }

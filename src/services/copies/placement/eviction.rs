@@ -23,12 +23,14 @@ use crate::services::copies::keep::KeepService;
 use crate::services::copies::pass_trigger::PassTrigger;
 use crate::services::copies::promises::{DropTerms, PromiseService};
 use crate::services::volumes::VolumeService;
-use crate::storage::chunk::Sha256;
+use crate::storage::chunk::{PACKED_BYTES_MAX, Sha256};
 use crate::volume::evict::KnownFilesFn;
 use crate::volume::{Volume, VolumeResult};
 
 /// Interval between eviction passes. A pass also runs when a file becomes unwanted.
 const PASS_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after a pass is this many times as long as listing the unwanted files took.
+const PAUSE_PER_LIST: u32 = 8;
 /// Maximum number of concurrent drop attempts.
 const CONCURRENT_DROPS: usize = 32;
 /// Initial delay before retrying a failed drop. Doubles with every failure.
@@ -40,7 +42,8 @@ const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
 /// The drops that run at once, on an idle node and while people work. Each has peers read a file.
 const DROPS_AT_ONCE: [usize; 2] = [16, 2];
 
-/// Dropped content is deleted in batches, because each deletion looks at all manifests.
+/// The smallest batch of dropped content to delete. Each deletion looks at all manifests, so batches grow
+/// with their number.
 const DELETED_AT_ONCE: usize = 256;
 
 /// Drops copies and deletes cached content.
@@ -93,10 +96,11 @@ impl EvictionService {
         let note = |what, error: CommandError| {
             jobs::note_error(format!("volume {}: cannot {what}", v.name()), error);
         };
-        let volume = v.clone();
+        let (volume, began) = (v.clone(), Instant::now());
         let unwanted = self.blocking(move |this| Ok(this.list_unwanted(&volume)?));
         let unwanted = unwanted.await.map_err(|e| note("list unwanted files", e));
-        for some in unwanted.unwrap_or_default().chunks(CONCURRENT_DROPS) {
+        let (unwanted, listing) = (unwanted.unwrap_or_default(), began.elapsed());
+        for some in unwanted.chunks(CONCURRENT_DROPS.max(unwanted.len() / 16)) {
             let (dropped, refused) = self.drop_each(v, some).await;
             refused.keys().for_each(|head| self.back_off(v, *head));
             let volume = v.clone();
@@ -110,6 +114,8 @@ impl EvictionService {
         if let Err(error) = freed.await {
             note("shrink the cache", error);
         }
+        // The list has looked at every file, which must not happen for each change.
+        tokio::time::sleep((listing * PAUSE_PER_LIST).min(PASS_INTERVAL)).await;
     }
 
     /// Returns the files that are dropped, and the reason for each of the others.
@@ -187,10 +193,10 @@ impl EvictionService {
         if self.options.cache_bytes.is_none() && shortfall == 0 {
             return Ok(0);
         }
-        let mut named: HashMap<Sha256, Oid> = HashMap::new();
+        let mut named: HashMap<Sha256, (Oid, u64)> = HashMap::new();
         for head in v.cached_only_files() {
             match v.manifest_head(&head) {
-                Ok(manifest) => drop(named.insert(manifest.sha256, head)),
+                Ok(manifest) => drop(named.insert(manifest.sha256, (head, manifest.len))),
                 Err(error) => {
                     tracing::debug!(%head, %error, "cannot read the manifest of a cached file");
                 }
@@ -201,8 +207,14 @@ impl EvictionService {
         }
         let mut by_use: BTreeMap<(SystemTime, Sha256), (Oid, u64)> = BTreeMap::new();
         for c in v.chunks()?.containers() {
-            if let Some(head) = named.get(&c.sha256) {
-                by_use.insert((c.last_used, c.sha256), (*head, c.bytes));
+            if let Some((head, _)) = named.remove(&c.sha256) {
+                by_use.insert((c.last_used, c.sha256), (head, c.bytes));
+            }
+        }
+        // Packs have no access time, so their files go first.
+        for (sha256, (head, len)) in named {
+            if len <= PACKED_BYTES_MAX && v.missing_chunks(&head, 1)?.is_empty() {
+                by_use.insert((SystemTime::UNIX_EPOCH, sha256), (head, len));
             }
         }
         let cached: u64 = by_use.values().map(|(_, bytes)| *bytes).sum();
@@ -227,13 +239,14 @@ impl EvictionService {
         Ok(freed)
     }
 
-    /// Deletes dropped files without a container right away. Chunks in packs have no access time to
-    /// order eviction by.
+    /// Deletes dropped files right away if they lack a container, although they are large enough for one.
     fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
         dropped.retain(|head| match v.manifest_head(head) {
-            Ok(h) => !matches!(chunks.container(&h.sha256), Ok(Some(_))),
+            Ok(h) => {
+                h.len > PACKED_BYTES_MAX && !matches!(chunks.container(&h.sha256), Ok(Some(_)))
+            }
             Err(e) => {
                 fault = Err(e);
                 false
@@ -317,7 +330,13 @@ impl EvictionService {
                 }
                 self.passes.request_pass();
             }
-            if is_last || dropped.len() >= DELETED_AT_ONCE {
+            let known = dropped
+                .last()
+                .map(|it| self.keep.scanned_items(&it.volume))
+                .transpose()?;
+            if is_last
+                || dropped.len() >= DELETED_AT_ONCE.max(known.map_or(0, |it| it.0.len() / 16))
+            {
                 let copies = std::mem::take(&mut dropped);
                 let deleted = self.blocking(move |this| Ok(this.delete_dropped(&copies)?));
                 deleted.await?;
@@ -352,7 +371,7 @@ impl EvictionService {
 
 /// Returns how many bytes the disk is short of the free-space target.
 fn free_space_shortfall(v: &Volume) -> VolumeResult<u64> {
-    let s = rustix::fs::statvfs(v.dir()).map_err(std::io::Error::from)?;
+    let s = rustix::fs::statvfs(v.content_dir()).map_err(std::io::Error::from)?;
     let (least, most) = FREE_BYTES;
     let size = s.f_blocks.saturating_mul(s.f_frsize);
     let target = (size / 20).clamp(least, most);

@@ -4,6 +4,7 @@
 //! makes the deletion due again. Threads: any that may block.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use crate::base::id::Oid;
@@ -67,23 +68,30 @@ fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
 
 impl PurgeEraser {
     /// Returns the length of the object with this content, if there is one.
-    pub(crate) fn object_len(&self, volume: &Volume, sha256: &Sha256) -> Option<u64> {
+    pub(crate) fn object_len(&self, volume: &Volume, sha256: &Sha256) -> io::Result<Option<u64>> {
         let entry = self.objects.catalog.entry(volume.name(), &sha256.0)?;
-        (entry.fate != ObjectFate::Deleted).then_some(entry.len)
+        Ok(entry
+            .filter(|it| it.fate != ObjectFate::Deleted)
+            .map(|it| it.len))
     }
 
     /// Identifies the deletion for a purge under the present state of the objects with its content.
-    fn receipt(&self, volume: &Volume, note: Oid, order: &PurgeOrder) -> Oid {
-        let hashes = order.large.iter();
-        let entries = hashes.filter_map(|it| self.objects.catalog.entry(volume.name(), &it.0));
+    fn receipt(&self, volume: &Volume, note: Oid, order: &PurgeOrder) -> io::Result<Oid> {
+        let entries = order
+            .large
+            .iter()
+            .map(|it| self.objects.catalog.entry(volume.name(), &it.0));
         let text: String = entries
+            .collect::<io::Result<Vec<_>>>()?
+            .into_iter()
+            .flatten()
             .filter(|entry| entry.fate == ObjectFate::Deleted)
             .map(|entry| format!("{} {}\n", Sha256(entry.sha256), entry.time_ms))
             .collect();
-        match text.is_empty() {
+        Ok(match text.is_empty() {
             true => note,
             false => id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes()),
-        }
+        })
     }
 
     /// Makes the deletion due again for each purge whose content was in an object that is deleted by
@@ -93,7 +101,7 @@ impl PurgeEraser {
         for (note, order) in &volume.removals()?.purges {
             is_due |= volume
                 .remover()
-                .expect_erasure(note.to, self.receipt(volume, note.to, order));
+                .expect_erasure(note.to, self.receipt(volume, note.to, order)?);
         }
         Ok(is_due)
     }
@@ -125,13 +133,15 @@ impl PurgeEraser {
         (note, purge): (&RefValue, &PurgeOrder),
         mut files: Vec<Sha256>,
     ) -> CommandResult<()> {
-        let receipt = self.receipt(volume, note.to, purge);
+        let receipt = self.receipt(volume, note.to, purge)?;
         let uploads = volume.recent_uploads();
         let began_ms = crate::base::clock::now_ms();
         // `cellfs object add` stores the content before the catalog protects it.
         let is_being_added = |sha256: &Sha256| {
             let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
             let known_ms = entry
+                .ok()
+                .flatten()
                 .map_or(0, |it| it.time_ms)
                 .max(volume.commit_times().time_of(note.stamp).ms);
             let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;

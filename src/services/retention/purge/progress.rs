@@ -125,7 +125,11 @@ impl PurgeTracker {
         let orders = removals.purges.iter().filter(|it| notes.contains(&it.0.to));
         // The oldest note comes first, so that an extension does not change the blob of an object.
         let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
-            let bytes = self.eraser.object_len(volume, &Sha256(*sha256))?;
+            // An entry that cannot be read holds the purge.
+            let bytes = self
+                .eraser
+                .object_len(volume, &Sha256(*sha256))
+                .unwrap_or(Some(0))?;
             Some((*sha256, Oid::from(*blob), bytes))
         });
         let small = (small_objects.iter()).filter(|it| it.purge == purge && !it.is_deleted);

@@ -87,12 +87,12 @@ impl PurgeEraser {
         let (mut found, mut cursor) = (Vec::new(), FeedCursor::default());
         let mut has_more = !purges_by_blob.is_empty();
         while has_more {
-            let page = self.objects.catalog.page_after(cursor);
+            let page = self.objects.catalog.page_after(cursor)?;
             (cursor, has_more) = (page.next, page.has_more);
-            let is_latest = |it: &&CatalogEntry| {
-                self.objects.catalog.entry(volume.name(), &it.sha256) == Some(**it)
-            };
-            for entry in page.entries.iter().filter(is_latest) {
+            for entry in &page.entries {
+                if self.objects.catalog.entry(volume.name(), &entry.sha256)? != Some(*entry) {
+                    continue;
+                }
                 let Some(blob) = self.blob_id(volume, entry, search)? else {
                     continue;
                 };

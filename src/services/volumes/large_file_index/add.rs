@@ -31,7 +31,7 @@ pub(crate) struct LocalChunkCounts {
 
 /// Removes incomplete files left by an earlier run.
 pub(crate) fn sweep(volume: &Volume) -> io::Result<()> {
-    let dir = volume.dir().join("adding");
+    let dir = volume.content_dir().join("adding");
     match std::fs::remove_dir_all(&dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -42,7 +42,7 @@ pub(crate) fn sweep(volume: &Volume) -> io::Result<()> {
 impl LargeFileIndex {
     /// Creates a temporary file for incoming content.
     pub(crate) fn create_temp_file(&self) -> Result<NamedTempFile, LargeFileIndexError> {
-        let made = NamedTempFile::new_in(self.volume.dir().join("adding"));
+        let made = NamedTempFile::new_in(self.volume.content_dir().join("adding"));
         made.map_err(failed("store the incoming file"))
     }
 

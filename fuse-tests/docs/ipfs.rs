@@ -1,0 +1,108 @@
+//! Runs `docs/ipfs.md` with the real Kubo, which has no network.
+
+use std::fs::File;
+use std::io::Write;
+use std::process::Command;
+
+use cellfs::services::copies::reports::LayoutReport;
+use testkit::fresh_noise;
+
+use super::examples::runnable_blocks;
+use super::read_page;
+use crate::harness::copies::LONG;
+use crate::harness::tree::chunk_bytes;
+use crate::harness::{RunningNode, TestCluster, program, rounds, run, tool, wait_until};
+
+const PRELUDE: &str = r#"
+ipfs() { unshare -n "$KUBO" --offline "$@"; }
+cellfs() { "$CELLFS" "$@"; }
+"#;
+
+/// Waits until nothing moves any more. Returns the number of copies on each node.
+fn await_two_copies(node: &RunningNode, blocks: u64) -> Vec<u64> {
+    let read = || {
+        let report: LayoutReport =
+            serde_json::from_str(&node.cli(&["copies", "--json"])).expect("JSON");
+        let held = Vec::from_iter(report.nodes.iter().filter_map(|it| Some(it.held?.files)));
+        let open =
+            report.status.moving.files + report.status.under.files + report.status.surplus.files;
+        (open == 0 && held.iter().sum::<u64>() >= 2 * blocks, held)
+    };
+    wait_until(
+        LONG * u32::try_from(1 + blocks / 1000).expect("small"),
+        || read().0,
+        || node.cli(&["copies"]),
+    );
+    read().1
+}
+
+#[needs::fuse]
+#[needs::namespaces]
+#[needs::kubo]
+#[test]
+fn kubo_survives_a_lost_node_and_frees_its_space() {
+    let (lab, mib) = (TestCluster::new(), rounds("CELLFS_TEST_IPFS_MIB", 48));
+    let (mut nodes, home) = (lab.cell(3), lab.dir("home"));
+    let (folder, state) = (
+        nodes[0].dir().display().to_string(),
+        nodes[0].state().to_owned(),
+    );
+    let shell = |script: &str| {
+        let script = format!("{PRELUDE}{}", script.replace("/mnt/cell", &folder));
+        let mut bash = Command::new("bash");
+        bash.args(["-euxo", "pipefail", "-c", &script])
+            .current_dir(&home)
+            .env("HOME", &home);
+        bash.env("KUBO", tool("ipfs"))
+            .env("IPFS_TELEMETRY", "off")
+            .env_remove("IPFS_PATH");
+        run(bash.env("CELLFS", program()).env("CELLFS_STATE", &state))
+    };
+    let mut film = File::create(home.join("film")).expect("created");
+    (0..mib).for_each(|_| film.write_all(&fresh_noise(1 << 20)).expect("written"));
+    shell("ipfs init --empty-repo --profile test; ipfs config --json AutoConf.Enabled false");
+    let page = read_page("ipfs.md");
+    let [set_up, add, verify, collect] = runnable_blocks(&page)[..] else {
+        panic!("the page has other blocks");
+    };
+    shell(set_up);
+    shell(add);
+
+    // An id is that of IPFS up to the size of a block, and no further.
+    shell(
+        r#"
+        head -c 262144 film > one; head -c 262145 film > two
+        id() { ipfs add -Q --only-hash --cid-version 1 "$1"; }
+        cellfs object get "$(id one)" - | cmp - one
+        [ "$(id one)" = "$(cellfs object add one)" ]
+        [ "$(id two)" != "$(cellfs object add two)" ]
+        cellfs object stat --chunks --json "$(id one)" | grep -q '"offset": *0'
+        for it in one two; do cellfs object remove "$(cellfs object add $it)"; done
+    "#,
+    );
+    let blocks: u64 = shell("find /mnt/cell/blocks -name '*.data' | wc -l")
+        .trim()
+        .parse()
+        .expect("a number");
+    for count in await_two_copies(&nodes[0], blocks) {
+        assert!(
+            (50..=82).contains(&(100 * count / blocks)),
+            "{count} of {blocks}"
+        );
+    }
+
+    drop(nodes.pop().expect("three").kill());
+    shell(verify);
+    nodes[0].cli(&["node", "forget", "--force", "n3"]);
+    assert_eq!(await_two_copies(&nodes[0], blocks).len(), 2);
+    assert!(nodes.iter().all(|it| chunk_bytes(it) >> 20 >= mib as u64));
+
+    shell(collect);
+    for node in &nodes {
+        let is_freed = || {
+            node.cli(&["node", "gc"]);
+            chunk_bytes(node) < (mib as u64) << 16
+        };
+        wait_until(LONG, is_freed, || node.cli(&["volume", "retention"]));
+    }
+}

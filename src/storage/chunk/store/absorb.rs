@@ -1,0 +1,49 @@
+//! Copies the content of one store into another, for a move to a second disk.
+//!
+//! Invariant: every chunk is checked against its id on the way, and a damaged one is left out.
+
+use super::{ChunkError, ChunkStore};
+use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};
+
+impl ChunkStore {
+    fn read_if_intact(&self, id: &ChunkId) -> Result<Option<Vec<u8>>, ChunkError> {
+        match self.read(id) {
+            Err(ChunkError::Damaged(_)) => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Durably adds all chunks of `other`. Complete containers stay containers. `progress` gets the bytes so far.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. A repetition skips what has arrived.
+    pub fn absorb(&self, other: &Self, progress: &mut dyn FnMut(u64)) -> Result<(), ChunkError> {
+        let mut bytes = 0;
+        let containers: Vec<(Sha256, Vec<ChunkRef>)> = (other.table().containers.values())
+            .filter(|it| it.is_complete() && !it.is_lent)
+            .map(|it| (it.sha256, it.chunks.iter().map(|it| it.0).collect()))
+            .collect();
+        for (sha256, chunks) in containers {
+            if !self.create_container(sha256, &chunks)? {
+                continue;
+            }
+            for (index, chunk) in (0..).zip(&chunks) {
+                let (.., is_present) = self.locate_in_container(&sha256, index)?;
+                if !is_present && let Some(content) = other.read_if_intact(&chunk.id)? {
+                    self.fill(&sha256, index, &content)?;
+                }
+                bytes += u64::from(chunk.len);
+                progress(bytes);
+            }
+        }
+        let ids = Vec::from_iter(other.table().chunks.keys().copied());
+        for id in ids.iter().filter(|it| !self.has(it)) {
+            if let Some(content) = other.read_if_intact(id)? {
+                self.put(id, &content)?;
+                bytes += content.len() as u64;
+                progress(bytes);
+            }
+        }
+        self.flush()
+    }
+}

@@ -1,0 +1,119 @@
+//! Where a volume keeps the content of its large files: beside its journal, or on a second disk.
+//!
+//! The link `content` in the volume's directory names the place on the second disk. While that disk is
+//! missing, the volume begins an empty store beside its journal, which [`move_content`] later adds to the
+//! real one. The marks of retained files live with the content, so a store claims only what it has.
+//!
+//! Invariant: as long as the volume's own directory has `overlay`, it is the place in use.
+//! Threads: the one that opens the volume.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::error::if_present;
+use super::retained::RetainedFileLog;
+use super::{VolumeError, VolumeResult};
+use crate::base::durable;
+use crate::base::id::FileId;
+use crate::storage::chunk::store::ChunkStore;
+use crate::storage::journal::entry::{JournalEntry, JournalPatch};
+
+/// The name of the link, in a state directory and in a volume's directory.
+pub const LINK: &str = "content";
+const OVERLAY: &str = "overlay";
+
+/// Returns the directory with the large content of the volume in `dir`.
+#[must_use]
+pub fn locate(dir: &Path) -> PathBuf {
+    match dir.join(LINK) {
+        second if second.is_dir() && !dir.join(OVERLAY).exists() => second,
+        _ => dir.to_owned(),
+    }
+}
+
+/// Returns whether a volume has a place on a second disk, but cannot use it.
+#[must_use]
+pub fn is_displaced(dir: &Path) -> bool {
+    dir.join(LINK).is_symlink() && locate(dir) == dir
+}
+
+/// Returns whether the journal has uncommitted writes whose bytes are in overlay files.
+fn needs_overlay_files(entries: &[(u64, JournalEntry)]) -> bool {
+    let mut open: Vec<(u64, FileId, bool)> = Vec::new();
+    for (number, entry) in entries {
+        let (head, of_ordered) = match entry {
+            JournalEntry::Committed(head) => (head, false),
+            JournalEntry::Proposed(proposal) => (&proposal.head, true),
+            JournalEntry::Op(patches) => {
+                let is_ordered = patches
+                    .iter()
+                    .any(|it| matches!(it, JournalPatch::Ordered { .. }));
+                open.extend(patches.iter().filter_map(|it| match it {
+                    JournalPatch::Overlay { id, .. } => Some((*number, *id, is_ordered)),
+                    _ => None,
+                }));
+                continue;
+            }
+            _ => continue,
+        };
+        open.retain(|(number, id, is_ordered)| {
+            *is_ordered != of_ordered || *number > head.upto || head.held.contains(id)
+        });
+    }
+    !open.is_empty() || !super::recover::bound_overlays(entries).is_empty()
+}
+
+/// Fails if recovery would need files of a missing disk, and so would lose acknowledged writes.
+pub(super) fn check_recoverable(dir: &Path, entries: &[(u64, JournalEntry)]) -> VolumeResult<()> {
+    match is_displaced(dir) && !dir.join(OVERLAY).exists() && needs_overlay_files(entries) {
+        true => Err(VolumeError::Busy(
+            "its latest writes are on the disk of --content-dir, which is missing; attach that disk, and start again",
+        )),
+        false => Ok(()),
+    }
+}
+
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    durable::create_dirs(to)?;
+    for entry in if_present(fs::read_dir(from))?.into_iter().flatten() {
+        let name = entry?.file_name();
+        // The old file may be a second name of a container.
+        if_present(fs::remove_file(to.join(&name)))?;
+        fs::copy(from.join(&name), to.join(&name))?;
+        File::open(to.join(&name))?.sync_all()?;
+    }
+    durable::sync_dir(to)
+}
+
+/// Adds the content in a closed volume's own directory to its place on the second disk, and then deletes
+/// it. `progress` gets the bytes that were copied so far. An interrupted call can be repeated.
+///
+/// # Errors
+/// Fails on an error of either disk. No content is lost.
+pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<()> {
+    let (second, moved) = (dir.join(LINK), dir.join("moved"));
+    if dir.join(OVERLAY).exists() {
+        if dir.join("chunks").exists() {
+            ChunkStore::open(&second.join("chunks"))?
+                .absorb(&ChunkStore::open(&dir.join("chunks"))?, progress)?;
+        }
+        RetainedFileLog::open(second.join("away"))?
+            .absorb(&RetainedFileLog::open(dir.join("away"))?)?;
+        if_present(fs::remove_dir_all(second.join(OVERLAY)))?;
+        for name in [OVERLAY, "aside"] {
+            copy_files(&dir.join(name), &second.join(name))?;
+        }
+        // The marks go first, so that this place never claims content that it has lost.
+        durable::create_dirs(&moved)?;
+        for name in ["away", "chunks", "aside", "cache", "adding", OVERLAY] {
+            if_present(
+                fs::remove_dir_all(moved.join(name)).or_else(|_| fs::remove_file(moved.join(name))),
+            )?;
+            if_present(fs::rename(dir.join(name), moved.join(name)))?;
+            durable::sync_dir(dir)?;
+        }
+    }
+    if_present(fs::remove_dir_all(moved))?;
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! The rules of a protected volume: content stays as it is, and only a new entry can change its name.
+//!
+//! An empty file has nothing to protect, which lets a program create a file and then fill it.
+
+use super::LimitedVolume;
+use super::usage::describe_content;
+use crate::base::clock;
+use crate::base::volume_limits::LimitRefusal;
+use crate::model::record::RecordStore;
+use crate::model::record::model::{FileKind, FileVersion, Record};
+use crate::model::record::state::RecordState;
+use crate::volume::inode::VolumeInode;
+use crate::volume::inode_table::InodeTable;
+use crate::volume::{Volume, VolumeResult};
+
+/// For this long after its last write, a temporary file can get its final name.
+const NEW_FOR_MS: u64 = 60_000;
+
+fn is_recent(time_ms: u64) -> bool {
+    time_ms.abs_diff(clock::now_ms()) <= NEW_FOR_MS
+}
+
+impl LimitedVolume<'_> {
+    /// Fails if the inode's content must not be overwritten or replaced.
+    pub(crate) fn check_overwrite(self, inode: &VolumeInode) -> Result<(), LimitRefusal> {
+        match inode.kind == FileKind::File && inode.data.is_empty() {
+            true => Ok(()),
+            false => self.require_unprotected(&inode.shown.name),
+        }
+    }
+
+    /// Fails if the inode must keep its name.
+    pub(crate) fn check_move(self, table: &InodeTable, inode: &VolumeInode) -> VolumeResult<()> {
+        let Err(refusal) = self.require_unprotected(&inode.shown.name) else {
+            return Ok(());
+        };
+        let is_uncommitted =
+            inode.writers > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino);
+        let record = table
+            .view
+            .state
+            .record(self.0.source(&table.view), inode.id())?;
+        let mut versions = record.iter().flat_map(Record::visible_versions);
+        match is_uncommitted
+            || is_recent(inode.created_ms)
+            || versions.any(|it| is_recent(it.stamp.hlc.wall_ms()))
+        {
+            true => Ok(()),
+            false => Err(refusal.into()),
+        }
+    }
+}
+
+/// Fails unless the second state keeps all that the first one has.
+pub(super) fn check_states(
+    volume: &Volume,
+    src: RecordStore<'_>,
+    [before, after]: [&RecordState; 2],
+) -> VolumeResult<()> {
+    let describe = |it: &FileVersion| describe_content(volume, src.objs, it.kind, &it.blob);
+    // A git-lfs pointer becomes a large file when its content arrives.
+    let keeps = |new: &FileVersion, old: &FileVersion| {
+        (new.kind, new.blob) == (old.kind, old.blob)
+            || describe(old)
+                .1
+                .is_some_and(|it| describe(new).1 == Some(it))
+    };
+    let is_empty = |it: &FileVersion| {
+        it.kind == FileKind::File && volume.repo.size(&it.blob).is_ok_and(|it| it == 0)
+    };
+    let is_new = |it: &FileVersion| is_recent(volume.commit_times().time_of(it.stamp).ms);
+    let mut broken = None;
+    src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
+        let Some(old) = old.filter(|it| it.is_visible() && broken.is_none()) else {
+            return Ok(());
+        };
+        let (names, versions) = (before.name_entries(src, old)?, old.visible_versions());
+        let mut is_kept = false;
+        if let Some(new) = new.filter(|it| it.is_visible()) {
+            let new_names = after.name_entries(src, new)?;
+            let is_renamed = new_names.len() >= names.len() && versions.iter().all(is_new);
+            let has_content = |old| new.visible_versions().iter().any(|new| keeps(new, old));
+            is_kept = versions.iter().all(|it| has_content(it) || is_empty(it))
+                && (is_renamed || names.iter().all(|it| new_names.contains(it)));
+        }
+        if !is_kept {
+            broken = Some(
+                names
+                    .first()
+                    .map_or_else(|| "a hard link".to_owned(), |it| it.name.to_string()),
+            );
+        }
+        Ok(())
+    })?;
+    broken.map_or(Ok(()), |name| Err(LimitRefusal::Protected(name).into()))
+}

@@ -1,0 +1,236 @@
+//! Counts the bytes in a volume's current files, at the cost of the changes since the last count.
+//!
+//! Invariant: between two counts, the meter has every byte that this node has added.
+
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::base::volume_limits::LimitRefusal;
+use crate::model::record::model::{FileKind, Record};
+use crate::model::record::{RecordResult, RecordStore, trie};
+use crate::storage::chunk::{Sha256, manifest, pointer};
+use crate::storage::git::objects::{LayeredStore, ObjectKind, ObjectStore};
+use crate::volume::export::POINTER_BYTES;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// The bytes that count for the quota, apart from objects. Pure.
+#[derive(Debug)]
+pub(super) struct QuotaMeter {
+    /// The result of the last count.
+    counted: u64,
+    /// The growth of files in folders since that count began.
+    charged: u64,
+    reserved: u64,
+    /// Whether files may have grown without a charge.
+    pub(super) is_stale: bool,
+}
+
+impl Default for QuotaMeter {
+    fn default() -> Self {
+        Self {
+            counted: 0,
+            charged: 0,
+            reserved: 0,
+            is_stale: true,
+        }
+    }
+}
+
+impl QuotaMeter {
+    pub(super) fn used(&self, objects: u64) -> u64 {
+        [self.counted, self.charged, self.reserved]
+            .into_iter()
+            .fold(objects, u64::saturating_add)
+    }
+
+    pub(super) fn check(
+        &self,
+        bytes: u64,
+        quota: Option<u64>,
+        objects: u64,
+    ) -> Result<(), LimitRefusal> {
+        match quota.filter(|it| bytes > it.saturating_sub(self.used(objects))) {
+            Some(quota) => Err(LimitRefusal::OverQuota(quota)),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn charge(
+        &mut self,
+        bytes: u64,
+        quota: Option<u64>,
+        objects: u64,
+    ) -> Result<(), LimitRefusal> {
+        self.check(bytes, quota, objects)?;
+        self.charged = self.charged.saturating_add(bytes);
+        // Without a quota, writes can bypass the node.
+        self.is_stale |= quota.is_none();
+        Ok(())
+    }
+
+    pub(super) fn reserve(
+        &mut self,
+        bytes: u64,
+        quota: Option<u64>,
+        objects: u64,
+    ) -> Result<(), LimitRefusal> {
+        self.check(bytes, quota, objects)?;
+        self.reserved = self.reserved.saturating_add(bytes);
+        Ok(())
+    }
+
+    /// Ends a reservation. Its bytes stay charged until a count shows whether they were used.
+    pub(super) fn release(&mut self, bytes: u64) {
+        self.reserved = self.reserved.saturating_sub(bytes);
+        self.charged = self.charged.saturating_add(bytes);
+        self.is_stale = true;
+    }
+}
+
+/// The bytes in the files of a view.
+#[derive(Debug)]
+pub(super) struct CountedView {
+    view: View,
+    /// The repository's count of prunes, which may remove the view or its content.
+    prunes: u64,
+    bytes: i128,
+}
+
+/// Returns the length of a version, and its SHA-256 if it is a large file or a git-lfs pointer to one.
+/// Content that was purged or cannot be read has the length 0.
+pub(super) fn describe_content(
+    volume: &Volume,
+    objects: &dyn ObjectStore,
+    kind: FileKind,
+    blob: &Oid,
+) -> (u64, Option<Sha256>) {
+    let read = || objects.get(blob, ObjectKind::Blob).ok();
+    let described = match kind {
+        FileKind::Large => read()
+            .and_then(|it| manifest::parse_head(&it).ok())
+            .map(|it| (it.len, Some(it.sha256))),
+        FileKind::File => match volume.repo.size(blob) {
+            Ok(len) if !POINTER_BYTES.contains(&len) => Some((len, None)),
+            _ => read().map(|it| {
+                pointer::parse_pointer(&it)
+                    .map_or((it.len() as u64, None), |(sha256, len)| (len, Some(sha256)))
+            }),
+        },
+        _ => None,
+    };
+    described.unwrap_or_default()
+}
+
+/// Returns the bytes of a file and of its conflict copies.
+fn measure_record(volume: &Volume, objects: &dyn ObjectStore, record: Option<&Record>) -> i128 {
+    let Some(record) = record.filter(|it| it.is_visible()) else {
+        return 0;
+    };
+    let merged = record.derived.text.as_deref();
+    let unmerged = (record.visible_versions().iter())
+        .filter(|it| merged.is_none_or(|text| !text.versions.contains(&it.stamp.dot())));
+    let contents = unmerged
+        .map(|it| (it.kind, it.blob))
+        .chain(merged.map(|it| (FileKind::File, it.blob)));
+    contents
+        .map(|(kind, blob)| i128::from(describe_content(volume, objects, kind, &blob).0))
+        .sum()
+}
+
+/// Returns by how many bytes the files of one set of records exceed those of another.
+pub(super) fn measure_growth(
+    volume: &Volume,
+    src: RecordStore<'_>,
+    [old, new]: [Oid; 2],
+) -> RecordResult<i128> {
+    let mut growth = 0;
+    src.visit_changed([old, new], |_, old, new| {
+        growth += measure_record(volume, src.objs, new) - measure_record(volume, src.objs, old);
+        Ok(())
+    })?;
+    Ok(growth)
+}
+
+/// Brings the meter up to what the folders show.
+pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
+    let (state, prunes) = (&volume.limits, volume.repo.prune_count());
+    let mut counted = lock(&state.counted);
+    let (view, written, charged) = {
+        let (table, mut meter) = (volume.lock(), lock(&state.meter));
+        let uncommitted = table
+            .committing
+            .iter()
+            .filter(|it| !table.dirty.contains(it));
+        let inodes = table
+            .dirty
+            .iter()
+            .chain(uncommitted)
+            .filter_map(|it| table.inodes.get(it));
+        let files = inodes.filter(|it| it.kind == FileKind::File && !it.removed);
+        meter.is_stale = false;
+        (
+            table.view.clone(),
+            Vec::from_iter(files.map(|it| (it.id(), it.data.len()))),
+            meter.charged,
+        )
+    };
+    let before = counted.take().filter(|it| it.prunes == prunes);
+    let count = || -> RecordResult<(i128, i128)> {
+        let earlier = before.as_ref().map_or(&view, |it| &it.view);
+        let both = LayeredStore::new(earlier.stage.clone(), view.stage.clone());
+        let src = volume.store.source_of(&both);
+        let (ids, bytes) = match &before {
+            Some(it) => (it.view.state.ids, it.bytes),
+            None => (trie::empty::<Record>(src)?, 0),
+        };
+        let mut unsaved = 0;
+        for (id, len) in written {
+            let record = view.state.record(src, id)?;
+            let growth = i128::from(len) - measure_record(volume, src.objs, record.as_ref());
+            // The inode stands for only one of several versions.
+            unsaved += if record.is_some_and(|it| it.has_multiple_versions()) {
+                growth.max(0)
+            } else {
+                growth
+            };
+        }
+        Ok((
+            bytes + measure_growth(volume, src, [ids, view.state.ids])?,
+            unsaved,
+        ))
+    };
+    let (bytes, unsaved) = count().inspect_err(|_| lock(&state.meter).is_stale = true)?;
+    *counted = Some(CountedView {
+        view,
+        prunes,
+        bytes,
+    });
+    let mut meter = lock(&state.meter);
+    meter.counted = u64::try_from((bytes + unsaved).max(0)).unwrap_or(u64::MAX);
+    meter.charged = meter.charged.saturating_sub(charged);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn charges_and_reservations_share_the_room() {
+        let (mut meter, quota) = (QuotaMeter::default(), Some(100));
+        assert_eq!(meter.reserve(50, quota, 10), Ok(()));
+        assert_eq!(
+            meter.charge(41, quota, 10),
+            Err(LimitRefusal::OverQuota(100))
+        );
+        assert_eq!(meter.charge(40, quota, 10), Ok(()));
+        meter.release(50);
+        assert_eq!(meter.used(10), 100);
+        assert_eq!(
+            meter.charge(0, Some(1), 10),
+            Ok(()),
+            "only growth is refused"
+        );
+        assert!(meter.reserve(u64::MAX, quota, 0).is_err());
+    }
+}
