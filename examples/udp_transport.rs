@@ -5,9 +5,12 @@
 use std::net::SocketAddr;
 use std::task::{Context, Poll, ready};
 
-use cellfs::gossip::transport::{Bytes, FRAME_BYTES_MAX, GossipTransport, conformance};
+use cellfs::gossip::transport::{Bytes, GossipTransport, conformance};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
+
+/// A datagram of this size crosses nearly every network without IP fragments.
+const DATAGRAM_BYTES_MAX: usize = 1200;
 
 struct UdpTransport {
     socket: UdpSocket,
@@ -23,7 +26,7 @@ impl UdpTransport {
         Ok(Self {
             addr: socket.local_addr()?,
             socket,
-            buffer: vec![0; FRAME_BYTES_MAX],
+            buffer: vec![0; DATAGRAM_BYTES_MAX],
         })
     }
 }
@@ -31,6 +34,10 @@ impl UdpTransport {
 impl GossipTransport for UdpTransport {
     fn local_addr(&self) -> SocketAddr {
         self.addr
+    }
+
+    fn frame_bytes_max(&self) -> usize {
+        DATAGRAM_BYTES_MAX
     }
 
     fn send(&mut self, to: SocketAddr, frame: Bytes) {

@@ -65,6 +65,16 @@ fn entries_reach_all_members_and_survive_a_kill() {
         "the key is empty",
     );
 
+    let longest = "k".repeat(256);
+    first.cli(&["kv", "set", &longest, "fits"]);
+    wait_for_value(&third, "n1", &longest, Some("fits"));
+    assert_fails(
+        &first.try_cli(&["kv", "set", &"k".repeat(257), "value"]),
+        2,
+        "the limit is 256",
+    );
+
+    first.cli(&["kv", "delete", &longest]);
     first.cli(&["kv", "delete", "gone soon"]);
     first.cli(&["kv", "set", "last", "write"]);
     let _first = first.kill().start();

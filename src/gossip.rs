@@ -2,6 +2,7 @@
 //!
 #![doc = include_str!("../docs/gossip-library.md")]
 
+mod address;
 mod builder;
 mod config;
 mod driver;
@@ -10,12 +11,14 @@ mod error;
 pub mod eval;
 mod event;
 pub(crate) mod hash;
+mod joining;
 pub mod limits;
 mod node;
 mod protocol;
 pub(crate) mod router;
 mod seeds;
 pub(crate) mod state;
+mod status;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -33,4 +36,7 @@ pub use self::event::{
 };
 pub use self::node::{EventReader, GossipNode, GossipNode as Node, OwnState, PendingBroadcast};
 pub use self::seeds::SeedSource;
+pub use self::status::{
+    GossipHealth, GossipHealth as Health, GossipStatus, GossipStatus as Status,
+};
 pub use self::typed::Broadcast;

@@ -5,13 +5,18 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tokio::time::timeout;
+
+use super::address::find_own_address;
 use super::config::GossipConfig;
 use super::error::GossipError;
 use super::limits::{self, NAME_BYTES_MAX};
 use super::node::GossipNode;
 use super::protocol::{MemberIdentity, ProtocolSetup};
 use super::seeds::SeedSource;
-use super::transport::{GossipTransport, SocketProtocols, SocketTransport};
+use super::transport::{
+    FRAME_BYTES_MAX, FRAME_BYTES_MIN, GossipTransport, SocketProtocols, SocketTransport,
+};
 
 /// The settings of a node. See [`GossipNode::builder`].
 #[derive(Default)]
@@ -65,8 +70,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the address at which other nodes reach this node. Needed after listening on `0.0.0.0`.
-    /// Port 0 stands for the port that the node listens on.
+    /// Sets the address at which other nodes reach this node. Port 0 stands for the port that the
+    /// node listens on. Without this call, a node on `0.0.0.0` takes the address from which the
+    /// machine reaches a seed, or else an address of its interfaces, preferably a private address.
     pub fn advertise(mut self, addr: SocketAddr) -> Self {
         self.advertise = Some(addr);
         self
@@ -110,7 +116,8 @@ impl NodeBuilder {
     }
 
     /// Starts the node on the current tokio runtime. Returns once the node has read a seed's member
-    /// table, or after [`GossipConfig::join_timeout`]; the node then keeps trying.
+    /// table, or after [`GossipConfig::join_timeout`]; the node then keeps trying. A failure to
+    /// join is no error here: [`GossipNode::joined`] reports it.
     ///
     /// # Errors
     /// A setting is invalid or exceeds a limit, or the port cannot be opened.
@@ -132,8 +139,20 @@ impl NodeBuilder {
         if addr.port() == 0 {
             addr.set_port(transport.local_addr().port());
         }
+        if addr.ip().is_unspecified() && self.advertise.is_none() {
+            let seeds = timeout(self.config.join_timeout, self.seeds.clone().resolve()).await;
+            let found = find_own_address(addr.ip(), &seeds.unwrap_or_default().addrs);
+            let problem =
+                "this machine has no network address; set `advertise`, or listen on loopback";
+            addr.set_ip(found.ok_or(GossipError::Settings(problem))?);
+        }
         if addr.ip().is_unspecified() {
-            let problem = "a node that listens on all interfaces needs an address in `advertise`";
+            let problem = "`advertise` needs an address that other nodes can dial";
+            return Err(GossipError::Settings(problem));
+        }
+        let frame_bytes_max = transport.frame_bytes_max().min(FRAME_BYTES_MAX);
+        if frame_bytes_max < FRAME_BYTES_MIN {
+            let problem = "the transport must carry frames of at least 512 bytes";
             return Err(GossipError::Settings(problem));
         }
         let (random_seed, generation) = self.reproducible.unwrap_or_else(system_start);
@@ -147,6 +166,7 @@ impl NodeBuilder {
             config: self.config,
             state: self.state,
             random_seed,
+            frame_bytes_max,
         };
         GossipNode::start(setup, transport, self.seeds).await
     }

@@ -10,7 +10,7 @@ use super::router::FLOOD_MEMBERS_MAX;
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct GossipConfig {
-    /// The time between heartbeats to each neighbour, and between comparisons of member tables.
+    /// The time between heartbeats to a watched neighbour, and between comparisons of member tables.
     pub heartbeat: Duration,
     /// A neighbour is suspected above this phi. At 8, one suspicion in 10^8 should be wrong.
     pub phi_threshold: f64,
@@ -22,7 +22,7 @@ pub struct GossipConfig {
     pub fetch_after: Duration,
     /// How long a node keeps broadcasts for members that missed them.
     pub message_retention: Duration,
-    /// How long `start` waits for a seed. The node keeps trying afterwards.
+    /// How long `start` and `joined` wait for a seed. The node keeps trying afterwards.
     pub join_timeout: Duration,
     /// The bytes of state updates that all members together may write in a second.
     pub update_bytes_per_second: u64,

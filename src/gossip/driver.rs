@@ -12,18 +12,23 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Fuse};
 use futures::{FutureExt, future};
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::error::GossipError;
+use super::joining::JoinProgress;
 use super::protocol::GossipProtocol;
 use super::seeds::SeedSource;
+use super::status::GossipStatus;
 use super::transport::GossipTransport;
 
 /// Frames handled before the answers are sent and other tasks get their turn.
 const FRAMES_AT_ONCE: usize = 64;
 /// Seeds contacted in one round.
 const SEEDS_AT_ONCE: usize = 3;
+/// How long a node that ends waits for the confirmation of its last broadcasts and replies.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// Where a node is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,8 +46,9 @@ pub(super) enum NodePhase {
 pub(super) struct DrivenProtocol {
     pub(super) protocol: GossipProtocol,
     pub(super) phase: NodePhase,
-    /// Whether the last round of seeds found no other node.
-    pub(super) lacks_seeds: bool,
+    pub(super) joining: JoinProgress,
+    /// The runtime of the node's task.
+    pub(super) runtime: Handle,
     /// The real time that the task has spent on frames and timers.
     pub(super) busy: Duration,
 }
@@ -53,6 +59,17 @@ impl DrivenProtocol {
             (Some(addr), _) => Err(GossipError::NameTaken(addr)),
             (None, NodePhase::Running) => Ok(()),
             (None, _) => Err(GossipError::Stopped),
+        }
+    }
+
+    pub(super) fn status(&self) -> GossipStatus {
+        let is_member = self.protocol.met_members > 0 || self.joining.is_founder();
+        match (self.phase, self.protocol.leave_reason()) {
+            (NodePhase::Running, _) if is_member => GossipStatus::Running,
+            (NodePhase::Running, _) => GossipStatus::Joining,
+            (NodePhase::Leaving | NodePhase::Stopping, _) => GossipStatus::Stopping,
+            (NodePhase::Stopped, Some(reason)) => GossipStatus::Left(reason.to_owned()),
+            (NodePhase::Stopped, None) => GossipStatus::Stopped,
         }
     }
 }
@@ -76,7 +93,8 @@ impl NodeShared {
             state: Mutex::new(DrivenProtocol {
                 protocol,
                 phase: NodePhase::Running,
-                lacks_seeds: false,
+                joining: JoinProgress::default(),
+                runtime: Handle::current(),
                 busy: Duration::ZERO,
             }),
             started: Instant::now(),
@@ -110,6 +128,35 @@ impl NodeShared {
         }
     }
 
+    /// Tells the group why the node leaves, and stops the node.
+    pub(super) async fn leave(&self, reason: &str) -> Result<(), GossipError> {
+        {
+            let mut state = self.lock();
+            state.check_running()?;
+            state.phase = NodePhase::Leaving;
+            state.protocol.leave(reason, self.now());
+        }
+        self.shutdown().await;
+        Ok(())
+    }
+
+    /// Passes the last broadcasts on, and stops the node.
+    pub(super) async fn shutdown(&self) {
+        self.lock().protocol.flush(self.now());
+        self.advance(NodePhase::Leaving);
+        let is_flushed = |s: &mut DrivenProtocol| {
+            (s.protocol.is_flushed() || s.phase > NodePhase::Leaving).then_some(())
+        };
+        let _ = timeout(LINGER, self.wait_for(&self.progress, is_flushed)).await;
+        self.advance(NodePhase::Stopping);
+        self.stopped().await;
+    }
+
+    pub(super) async fn stopped(&self) {
+        let is_stopped = |s: &mut DrivenProtocol| (s.phase == NodePhase::Stopped).then_some(());
+        self.wait_for(&self.progress, is_stopped).await;
+    }
+
     /// Moves the node to a later phase.
     pub(super) fn advance(&self, phase: NodePhase) {
         let mut state = self.lock();
@@ -140,7 +187,12 @@ pub(super) async fn run(
     let _guard = StopGuard(shared.clone());
     let mut lookup: Fuse<BoxFuture<'_, _>> = seeds.clone().resolve().boxed().fuse();
     let mut timer = pin!(sleep_until(shared.started));
-    let mut frames = Vec::new();
+    let (mut frames, mut refusals) = (Vec::new(), Vec::new());
+    let local = transport.local_addr();
+    let is_own = |addr: &SocketAddr| {
+        let is_local = local.ip().is_unspecified() && addr.ip().is_loopback();
+        *addr == own_addr || (is_local && addr.port() == local.port())
+    };
     loop {
         let (mut found, mut is_closed) = (None, false);
         let mut has_work = pin!(shared.has_work.notified());
@@ -152,10 +204,16 @@ pub(super) async fn run(
                     Poll::Pending => break,
                 }
             }
-            if let Poll::Ready(addrs) = lookup.poll_unpin(cx) {
-                found = Some(addrs);
+            while refusals.len() < FRAMES_AT_ONCE
+                && let Poll::Ready(addr) = transport.poll_refusal(cx)
+            {
+                refusals.push(addr);
             }
-            let is_ready = !frames.is_empty() || is_closed || found.is_some();
+            if let Poll::Ready(seeds) = lookup.poll_unpin(cx) {
+                found = Some(seeds);
+            }
+            let is_ready =
+                !frames.is_empty() || !refusals.is_empty() || is_closed || found.is_some();
             match is_ready || has_work.poll_unpin(cx).is_ready() {
                 true => Poll::Ready(()),
                 false => timer.poll_unpin(cx),
@@ -164,18 +222,24 @@ pub(super) async fn run(
         .await;
 
         let (begun, now) = (std::time::Instant::now(), shared.now());
-        let is_full = frames.len() == FRAMES_AT_ONCE;
+        let is_full = frames.len().max(refusals.len()) == FRAMES_AT_ONCE;
         let (outgoing, deadline, has_events) = {
             let mut state = shared.lock();
             if is_closed || state.phase > NodePhase::Leaving {
                 break;
             }
-            if let Some(mut addrs) = found {
-                addrs.retain(|addr| *addr != own_addr);
-                state.lacks_seeds = addrs.is_empty();
-                for addr in rng.choose_multiple(addrs, SEEDS_AT_ONCE) {
-                    state.protocol.join(addr);
+            if let Some(mut seeds) = found {
+                seeds.addrs.retain(|addr| !is_own(addr));
+                for addr in rng.choose_multiple(&seeds.addrs, SEEDS_AT_ONCE) {
+                    state.protocol.join(*addr);
                 }
+                state.joining.set_seeds(seeds);
+            }
+            for addr in refusals.drain(..) {
+                state.joining.note_refusal(addr);
+            }
+            if let Some(target) = state.joining.target {
+                state.joining.has_target_answered |= frames.iter().any(|(from, _)| *from == target);
             }
             let protocol = &mut state.protocol;
             for (from, frame) in frames.drain(..) {
@@ -192,7 +256,8 @@ pub(super) async fn run(
                 lookup = seeds.clone().resolve().boxed().fuse();
             }
             let outgoing = protocol.take_frames(now);
-            let result = (outgoing, protocol.deadline(), !protocol.events.is_empty());
+            let has_events = std::mem::take(&mut protocol.events.has_news);
+            let result = (outgoing, protocol.deadline(), has_events);
             state.busy += begun.elapsed();
             result
         };

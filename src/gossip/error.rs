@@ -63,4 +63,27 @@ pub enum GossipError {
     /// The node has left, or its transport has ended.
     #[error("this node has stopped; start a new one")]
     Stopped,
+    /// A seed is not a `host:port` that resolves, or the source of the seeds failed.
+    #[error("cannot join: {0}")]
+    BadSeed(String),
+    /// The node at this address has another secret.
+    #[error("cannot join: the node at {0} has another secret; give all members the same")]
+    WrongSecret(SocketAddr),
+    /// No node at these addresses answered within `join_timeout`.
+    #[error("cannot join: no answer from {0:?}; check the addresses and the group's name")]
+    NoAnswer(Vec<SocketAddr>),
+    /// Too few members replied in time.
+    #[error("{} of {wanted} members replied to the broadcast in time", receipt.replies.len())]
+    TooFewReplies {
+        /// The number of replies asked for.
+        wanted: usize,
+        /// The replies that arrived, and the members that did and did not confirm.
+        receipt: BroadcastReceipt,
+    },
+    /// The author of the message does not wait for replies.
+    #[error("the message takes no reply; its author must send it with `replies`")]
+    ReplyNotWanted,
+    /// Too many earlier replies of this node are still on their way, so the reply was not sent.
+    #[error("the reply was not sent: too many replies are unconfirmed; send it again later")]
+    TooManyReplies,
 }

@@ -1,11 +1,13 @@
-//! What a node reports to its application, and the bounded queue that holds the reports.
+//! What a node reports to its application, and the bounded queues that hold the reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::error::GossipError;
+use super::router::BroadcastId;
 use super::typed::Broadcast;
 
 /// The queue drops its oldest events above this weight.
@@ -87,7 +89,7 @@ pub enum MemberLiveness {
     Left(String),
 }
 
-/// A broadcast. Every tag is delivered, whether or not the application has a type for it.
+/// A broadcast or a reply. Every tag is delivered, whether or not the application has a type for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReceivedMessage {
@@ -99,9 +101,24 @@ pub struct ReceivedMessage {
     pub body: Bytes,
     /// The number of links that the broadcast crossed.
     pub hops: u32,
+    pub(super) reply_to: Option<ReplyAddress>,
+}
+
+/// Where the replies to a broadcast go, and for how long its author waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReplyAddress {
+    pub(super) id: BroadcastId,
+    pub(super) to: SocketAddr,
+    pub(super) wait: Duration,
 }
 
 impl ReceivedMessage {
+    /// Returns whether the author waits for a [reply](super::GossipNode::reply).
+    #[must_use]
+    pub fn wants_reply(&self) -> bool {
+        self.reply_to.is_some()
+    }
+
     /// Decodes the body, or returns `None` if the tag is not the tag of `T`.
     ///
     /// # Errors
@@ -120,6 +137,10 @@ pub struct BroadcastReceipt {
     pub confirmed: Vec<String>,
     /// Live members that had not confirmed when the call returned.
     pub unconfirmed: Vec<String>,
+    /// Members that were lost or left while the call waited, and had not confirmed.
+    pub lost: Vec<String>,
+    /// The first reply of each member that replied, sorted by member.
+    pub replies: Vec<ReceivedMessage>,
 }
 
 /// Counters since the start of a node.
@@ -144,16 +165,59 @@ pub struct GossipMetrics {
     pub neighbors: usize,
 }
 
-/// Events that the application has not read.
+/// The node's own queue of events, and one queue for each subscription.
 #[derive(Debug, Default)]
-pub(crate) struct EventQueue {
+pub(crate) struct EventQueues {
+    own: EventQueue,
+    subscriptions: BTreeMap<u64, EventQueue>,
+    next_subscription: u64,
+    /// Whether an event has arrived since the driver last woke the readers.
+    pub(super) has_news: bool,
+}
+
+impl EventQueues {
+    pub(crate) fn push(&mut self, event: GossipEvent) {
+        for queue in self.subscriptions.values_mut() {
+            queue.push(event.clone());
+        }
+        self.own.push(event);
+        self.has_news = true;
+    }
+
+    /// Takes the next event of a subscription, or of the node's own queue.
+    pub(crate) fn pop(&mut self, subscription: Option<u64>) -> Option<GossipEvent> {
+        match subscription {
+            Some(number) => self.subscriptions.get_mut(&number)?.pop(),
+            None => self.own.pop(),
+        }
+    }
+
+    /// Adds a queue that begins with `first`, and returns its number.
+    pub(super) fn subscribe(&mut self, first: impl Iterator<Item = GossipEvent>) -> u64 {
+        self.next_subscription += 1;
+        let queue = self
+            .subscriptions
+            .entry(self.next_subscription)
+            .or_default();
+        first.for_each(|event| queue.push(event));
+        self.next_subscription
+    }
+
+    pub(super) fn unsubscribe(&mut self, subscription: u64) {
+        self.subscriptions.remove(&subscription);
+    }
+}
+
+/// Events that a reader has not read.
+#[derive(Debug, Default)]
+struct EventQueue {
     events: VecDeque<GossipEvent>,
     weight: usize,
     missed: u64,
 }
 
 impl EventQueue {
-    pub(crate) fn push(&mut self, event: GossipEvent) {
+    fn push(&mut self, event: GossipEvent) {
         self.weight += event.weight();
         self.events.push_back(event);
         while self.weight > QUEUE_WEIGHT_MAX && self.pop_front().is_some() {
@@ -161,15 +225,11 @@ impl EventQueue {
         }
     }
 
-    pub(crate) fn pop(&mut self) -> Option<GossipEvent> {
+    fn pop(&mut self) -> Option<GossipEvent> {
         match std::mem::take(&mut self.missed) {
             0 => self.pop_front(),
             missed => Some(GossipEvent::Lagged { missed }),
         }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.events.is_empty()
     }
 
     fn pop_front(&mut self) -> Option<GossipEvent> {
@@ -188,15 +248,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_drops_the_oldest_events_and_reports_their_number() {
-        let mut queue = EventQueue::default();
+    fn a_full_queue_drops_its_oldest_events_and_spares_the_other_queues() {
+        let mut queues = EventQueues::default();
+        let [slow, fast] = [(); 2].map(|()| Some(queues.subscribe(std::iter::empty())));
         let lost = |n: usize| GossipEvent::Lost {
             member: n.to_string(),
         };
         for n in 0..QUEUE_WEIGHT_MAX / EVENT_WEIGHT + 3 {
-            queue.push(lost(n));
+            queues.push(lost(n));
+            assert_eq!(queues.pop(fast), Some(lost(n)));
         }
-        assert_eq!(queue.pop(), Some(GossipEvent::Lagged { missed: 3 }));
-        assert_eq!(queue.pop(), Some(lost(3)));
+        for queue in [None, slow] {
+            assert_eq!(queues.pop(queue), Some(GossipEvent::Lagged { missed: 3 }));
+            assert_eq!(queues.pop(queue), Some(lost(3)));
+        }
     }
 }

@@ -5,14 +5,14 @@ use super::error::GossipError;
 /// The longest name of a node.
 pub const NAME_BYTES_MAX: usize = 256;
 /// The longest key of a state, and the longest tag of a broadcast.
-pub const KEY_BYTES_MAX: usize = 200;
+pub const KEY_BYTES_MAX: usize = 256;
 /// The longest value of a state, and the longest reason for leaving.
 pub const VALUE_BYTES_MAX: usize = 4 << 10;
 /// The number of keys in one node's state.
 pub const KEYS_MAX: usize = 512;
 /// All keys and values of one node together. A whole state then fits in one frame.
 pub const STATE_BYTES_MAX: usize = 32 << 10;
-/// The largest body of a broadcast.
+/// The largest body of a broadcast or a reply.
 pub const BODY_BYTES_MAX: usize = 60 << 10;
 
 pub(crate) fn check_size(what: &'static str, size: usize, max: usize) -> Result<(), GossipError> {

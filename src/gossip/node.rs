@@ -12,18 +12,17 @@ use tokio::time::{sleep, timeout};
 use super::builder::NodeBuilder;
 use super::driver::{self, DrivenProtocol, NodePhase, NodeShared};
 use super::error::GossipError;
-use super::event::{BroadcastReceipt, GossipEvent, GossipMember, GossipMetrics};
+use super::event::{BroadcastReceipt, GossipEvent, GossipMember, GossipMetrics, ReceivedMessage};
 use super::hash::hash_bytes;
 use super::limits;
-use super::protocol::{GossipProtocol, MemberIdentity, ProtocolSetup};
+use super::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
 use super::router::BroadcastId;
 use super::seeds::SeedSource;
+use super::status::{GossipHealth, GossipStatus};
 use super::transport::GossipTransport;
 use super::typed::Broadcast;
 
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node that ends waits for its neighbours to confirm its last broadcasts.
-const LINGER: Duration = Duration::from_secs(2);
 
 /// A member of a gossip group. Dropping the node stops it at once, as a crash would.
 #[derive(Debug)]
@@ -56,7 +55,7 @@ impl GossipNode {
         let node = Self { shared, identity };
         let joined = node.shared.wait_for(&node.shared.progress, |state| {
             let is_running = state.check_running();
-            (is_running.is_err() || state.protocol.has_joined || state.lacks_seeds)
+            (is_running.is_err() || state.protocol.has_joined || state.joining.is_exhausted())
                 .then_some(is_running)
         });
         match timeout(join_timeout, joined).await {
@@ -64,6 +63,70 @@ impl GossipNode {
             Err(_) => tracing::warn!("no seed has answered yet; the node keeps trying"),
         }
         Ok(node)
+    }
+
+    /// Waits until the node has read the member table of a seed, so that a broadcast finds its
+    /// peers. After [`Self::join`], waits for the node at that address instead. A node without
+    /// seeds starts a group, and returns at once. After an error, the node keeps trying its seeds.
+    ///
+    /// # Errors
+    /// [`GossipError::WrongSecret`] or [`GossipError::BadSeed`] if no seed is usable, and
+    /// [`GossipError::NoAnswer`] after [`super::GossipConfig::join_timeout`] without a new member.
+    /// Also fails if the node has stopped.
+    pub async fn joined(&self) -> Result<(), GossipError> {
+        let shared = &self.shared;
+        let (target, config, mut members) = {
+            let state = shared.lock();
+            let protocol = &state.protocol;
+            (state.joining.target, protocol.config, protocol.met_members)
+        };
+        let mut heard_at = shared.now();
+        let result = loop {
+            let decided = shared.wait_for(&shared.progress, |state| match state.check_running() {
+                Ok(()) => state.joining.result(target, &state.protocol),
+                stopped => Some(stopped),
+            });
+            let left = config.join_timeout.saturating_sub(shared.now() - heard_at);
+            if let Ok(result) = timeout(left.min(config.heartbeat), decided).await {
+                break result;
+            }
+            let mut state = shared.lock();
+            let has_news = state.protocol.met_members > members;
+            members = state.protocol.met_members;
+            // While the target is silent, new members are none of its doing.
+            if has_news && (target.is_none() || state.joining.has_target_answered) {
+                heard_at = shared.now();
+            } else if left <= config.heartbeat {
+                break state.joining.final_result(target, &state.protocol);
+            }
+            // The driver repeats only the seeds.
+            if let Some(addr) = target {
+                state.protocol.join(addr);
+                shared.has_work.notify_one();
+            }
+        };
+        let is_reported = |addr: &mut SocketAddr| Some(*addr) == target;
+        shared.lock().joining.target.take_if(is_reported);
+        // A caller that retries in a tight loop must not starve the node's task.
+        tokio::task::coop::consume_budget().await;
+        result
+    }
+
+    /// Returns where the node is in its life.
+    #[must_use]
+    pub fn status(&self) -> GossipStatus {
+        self.shared.lock().status()
+    }
+
+    /// Returns how much of the group the node reaches. A lost member counts until it is back, or is
+    /// removed after [`super::GossipConfig::remove_after`].
+    #[must_use]
+    pub fn health(&self) -> GossipHealth {
+        let state = self.shared.lock();
+        match state.status() {
+            GossipStatus::Running => state.protocol.health(),
+            _ => GossipHealth::Red,
+        }
     }
 
     /// Returns the node's name.
@@ -106,16 +169,62 @@ impl GossipNode {
     }
 
     /// Contacts a further node, in the background. Two separate groups become one.
+    /// [`Self::joined`] waits for the result.
     pub fn join(&self, addr: SocketAddr) {
-        self.shared.lock().protocol.join(addr);
+        if addr != self.addr() {
+            let mut state = self.shared.lock();
+            state.joining.set_target(addr);
+            state.protocol.table_source = None;
+            state.protocol.join(addr);
+        }
         self.shared.has_work.notify_one();
     }
 
     /// Returns a reader of the node's events. Events are queued from the start. All readers share
-    /// one queue, so each event goes to one of them.
+    /// one queue, so each event goes to one of them. See also [`Self::subscribe`].
     #[must_use]
     pub fn events(&self) -> EventReader {
-        EventReader(self.shared.clone())
+        EventReader(self.shared.clone(), None)
+    }
+
+    /// Returns a reader with a queue of its own. The queue begins with a `Joined` event for each
+    /// other live member, and then gets every event. Clones of the reader share the queue.
+    #[must_use]
+    pub fn subscribe(&self) -> EventReader {
+        let number = self.shared.lock().protocol.subscribe();
+        let subscription = EventSubscription(self.shared.clone(), number);
+        EventReader(self.shared.clone(), Some(Arc::new(subscription)))
+    }
+
+    /// Answers a message whose author waits for [replies](PendingBroadcast::replies). The node
+    /// delivers the reply in the background. Only a member's first reply to a message counts.
+    ///
+    /// # Errors
+    /// The author wants no reply, the value exceeds a limit, too many replies are on their way, or
+    /// the node has stopped.
+    pub fn reply<T: Broadcast>(&self, to: &ReceivedMessage, value: &T) -> Result<(), GossipError> {
+        self.reply_raw(to, T::TAG, value.encode()?)
+    }
+
+    /// Answers a message with a tag and bytes.
+    ///
+    /// # Errors
+    /// As for [`Self::reply`].
+    pub fn reply_raw(
+        &self,
+        to: &ReceivedMessage,
+        tag: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<(), GossipError> {
+        let (address, body) = (to.reply_to.ok_or(GossipError::ReplyNotWanted)?, body.into());
+        limits::check_message(tag, body.len())?;
+        let mut state = self.shared.lock();
+        state.check_running()?;
+        state
+            .protocol
+            .reply(address, (tag, body), self.shared.now())?;
+        self.shared.has_work.notify_one();
+        Ok(())
     }
 
     /// Sends a value to all other members, when the result is awaited.
@@ -134,6 +243,7 @@ impl GossipNode {
             tag: tag.to_owned(),
             body,
             acks: 0,
+            replies: None,
             timeout: BROADCAST_TIMEOUT,
         }
     }
@@ -156,29 +266,40 @@ impl GossipNode {
     /// The reason is too long, or the node has stopped already.
     pub async fn leave(&self, reason: &str) -> Result<(), GossipError> {
         limits::check_size("the reason", reason.len(), limits::VALUE_BYTES_MAX)?;
-        {
-            let mut state = self.shared.lock();
+        self.shared.leave(reason).await
+    }
+
+    /// Makes the node [leave](Self::leave) after a delay, and returns at once. The node works as
+    /// usual until then. Of several calls, the one that is due first takes effect.
+    ///
+    /// # Errors
+    /// The reason is too long, or the node has stopped already.
+    pub fn leave_in(&self, delay: Duration, reason: &str) -> Result<(), GossipError> {
+        limits::check_size("the reason", reason.len(), limits::VALUE_BYTES_MAX)?;
+        let runtime = {
+            let state = self.shared.lock();
             state.check_running()?;
-            state.phase = NodePhase::Leaving;
-            state.protocol.leave(reason, self.shared.now());
-        }
-        self.shutdown().await;
+            state.runtime.clone()
+        };
+        let (shared, reason, begun) = (self.shared.clone(), reason.to_owned(), self.shared.now());
+        runtime.spawn(async move {
+            let left = delay.saturating_sub(shared.now() - begun);
+            if timeout(left, shared.stopped()).await.is_err() {
+                let _fails_if_stopping = shared.leave(&reason).await;
+            }
+        });
         Ok(())
     }
 
     /// Passes the last broadcasts on and closes the transport, without leaving the group. The other
     /// members report this node as lost unless it restarts in time.
     pub async fn shutdown(&self) {
-        let shared = &self.shared;
-        shared.lock().protocol.flush(shared.now());
-        shared.advance(NodePhase::Leaving);
-        let is_flushed = |s: &mut DrivenProtocol| {
-            (s.protocol.is_flushed() || s.phase > NodePhase::Leaving).then_some(())
-        };
-        let _ = timeout(LINGER, shared.wait_for(&shared.progress, is_flushed)).await;
-        shared.advance(NodePhase::Stopping);
-        let is_stopped = |s: &mut DrivenProtocol| (s.phase == NodePhase::Stopped).then_some(());
-        shared.wait_for(&shared.progress, is_stopped).await;
+        self.shared.shutdown().await;
+    }
+
+    /// Waits until the node has stopped, for any cause, and has closed its transport.
+    pub async fn stopped(&self) {
+        self.shared.stopped().await;
     }
 }
 
@@ -231,13 +352,24 @@ impl OwnState<'_> {
 
 /// Reads a node's events.
 #[derive(Debug, Clone)]
-pub struct EventReader(Arc<NodeShared>);
+pub struct EventReader(Arc<NodeShared>, Option<Arc<EventSubscription>>);
+
+/// Removes a subscription's queue when its last reader is dropped.
+#[derive(Debug)]
+struct EventSubscription(Arc<NodeShared>, u64);
+
+impl Drop for EventSubscription {
+    fn drop(&mut self) {
+        self.0.lock().protocol.events.unsubscribe(self.1);
+    }
+}
 
 impl EventReader {
     /// Returns the next event, or `None` once the node has stopped. Safe to cancel.
     pub async fn next(&self) -> Option<GossipEvent> {
+        let subscription = self.1.as_ref().map(|subscription| subscription.1);
         let pop = |state: &mut DrivenProtocol| {
-            let event = state.protocol.events.pop();
+            let event = state.protocol.events.pop(subscription);
             (event.is_some() || state.phase > NodePhase::Leaving).then_some(event)
         };
         self.0.wait_for(&self.0.has_events, pop).await
@@ -264,6 +396,7 @@ pub struct PendingBroadcast<'a> {
     tag: String,
     body: Result<Bytes, GossipError>,
     acks: usize,
+    replies: Option<usize>,
     timeout: Duration,
 }
 
@@ -283,7 +416,37 @@ impl PendingBroadcast<'_> {
         self
     }
 
-    /// Limits the wait for room and for acknowledgements. The default is 5 s.
+    /// Asks the members' applications to [reply](GossipNode::reply), and waits until this many have
+    /// replied. The receipt holds the replies, also in [`GossipError::TooFewReplies`].
+    ///
+    /// ```
+    /// use cellfs::gossip::{Error, Event, Node};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Error> {
+    /// let worker = Node::builder().name("worker").start().await?;
+    /// let node = Node::builder().seeds([worker.addr()]).start().await?;
+    /// node.joined().await?;
+    /// tokio::spawn(async move {
+    ///     while let Some(event) = worker.events().next().await {
+    ///         if let Event::Message(message) = event {
+    ///             worker.reply_raw(&message, "load", "0.4")?;
+    ///         }
+    ///     }
+    ///     Ok::<_, Error>(())
+    /// });
+    /// let receipt = node.broadcast_raw("load?", "").replies(1).await?;
+    /// assert_eq!(receipt.replies[0].from, "worker");
+    /// assert_eq!(receipt.replies[0].body, "0.4");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn replies(mut self, count: usize) -> Self {
+        self.replies = Some(count).filter(|count| *count > 0);
+        self
+    }
+
+    /// Limits the wait for room, for acknowledgements and for replies. The default is 5 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -292,9 +455,15 @@ impl PendingBroadcast<'_> {
     async fn send(self) -> Result<BroadcastReceipt, GossipError> {
         let (shared, wanted, body, begun) = (self.shared, self.acks, self.body?, self.shared.now());
         limits::check_message(&self.tag, body.len())?;
+        let awaited = match self.replies {
+            Some(_) => AwaitedAnswers::Replies(self.timeout),
+            None if wanted > 0 => AwaitedAnswers::Acks,
+            None => AwaitedAnswers::Nothing,
+        };
+        let wanted_replies = self.replies.unwrap_or(0);
         let sent = shared.wait_for(&shared.progress, |state| {
             let is_running = state.check_running();
-            let send = |()| (state.protocol).broadcast(&self.tag, &body, wanted > 0, shared.now());
+            let send = |()| (state.protocol).broadcast(&self.tag, &body, awaited, shared.now());
             is_running.and_then(send).transpose()
         });
         let sent = timeout(self.timeout, sent).await;
@@ -302,13 +471,19 @@ impl PendingBroadcast<'_> {
         let _wait = AckWait(shared, id);
         shared.has_work.notify_one();
         let confirmed = shared.wait_for(&shared.progress, |state| {
-            (state.protocol.ack_count(id) >= wanted || state.check_running().is_err()).then_some(())
+            let (acks, replies) = state.protocol.count_answers(id);
+            let is_complete = acks >= wanted && replies >= wanted_replies;
+            (is_complete || state.check_running().is_err()).then_some(())
         });
         let left = self.timeout.saturating_sub(shared.now() - begun);
         let _ = timeout(left, confirmed).await;
         let receipt = shared.lock().protocol.finish_acks(id);
         // A caller in a tight loop must not starve the node's task.
         tokio::task::coop::consume_budget().await;
+        if receipt.replies.len() < wanted_replies {
+            let wanted = wanted_replies;
+            return Err(GossipError::TooFewReplies { wanted, receipt });
+        }
         if receipt.confirmed.len() < wanted {
             return Err(GossipError::Unconfirmed { wanted, receipt });
         }

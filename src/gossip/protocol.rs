@@ -6,11 +6,15 @@
 //! and messages. `docs/dev/gossip.md` explains the whole.
 
 mod flow;
+mod fragments;
 pub(super) mod frame;
 mod membership;
 mod messages;
 mod overlay;
+mod pace;
 mod phi;
+mod probe;
+mod replies;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -21,15 +25,18 @@ use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use self::flow::UpdateFlow;
+use self::fragments::FragmentAssembly;
 use self::frame::{BroadcastBody, FrameCodec, FrameRejection, GossipMessage, encode_after};
 use self::membership::MemberDoubt;
+pub(super) use self::messages::AwaitedAnswers;
 use self::messages::PendingAcks;
 use self::overlay::NeighborOverlay;
+use self::replies::ReplyOutbox;
 use super::config::GossipConfig;
-use super::event::{EventQueue, GossipMetrics};
+use super::event::{EventQueues, GossipMetrics};
 use super::hash::hash_bytes;
 use super::router::{BroadcastId, BroadcastPayload, BroadcastRouter, RouterMessage, RouterTiming};
-use super::table::{MemberDelta, RecordIdentity, StateTable};
+use super::table::{DeltaBatch, MemberDelta, RecordIdentity, StateTable};
 
 /// Failure detectors and timers are checked this often in each heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
@@ -65,14 +72,16 @@ pub(crate) struct ProtocolSetup {
     pub(crate) config: GossipConfig,
     pub(crate) state: BTreeMap<String, String>,
     pub(crate) random_seed: u64,
+    pub(crate) frame_bytes_max: usize,
 }
 
 /// One node's part of the protocol.
 #[derive(Debug)]
 pub(crate) struct GossipProtocol {
-    config: GossipConfig,
+    pub(crate) config: GossipConfig,
     rng: Rng,
     codec: FrameCodec,
+    fragments: FragmentAssembly,
     table: MemberTable,
     overlay: NeighborOverlay,
     router: BroadcastRouter,
@@ -83,6 +92,7 @@ pub(crate) struct GossipProtocol {
     /// Broadcast deltas that overtook their predecessors, by member and first version.
     early_deltas: BTreeMap<(u64, u64), MemberDelta<MemberIdentity>>,
     pending_acks: BTreeMap<BroadcastId, PendingAcks>,
+    replies: ReplyOutbox,
     next_id: BroadcastId,
     /// Whether a member came or went since the neighbours were chosen.
     is_membership_changed: bool,
@@ -91,6 +101,10 @@ pub(crate) struct GossipProtocol {
     has_join_news: bool,
     /// Whether this node has read a whole member table.
     pub(crate) has_joined: bool,
+    /// The address of the node whose table this node last read to the end.
+    pub(crate) table_source: Option<SocketAddr>,
+    /// How often a member has joined or come back.
+    pub(crate) met_members: u64,
     /// Set when the node wants to contact its seeds; the driver clears it.
     pub(crate) wants_seeds: bool,
     /// The address of a later process with this node's name.
@@ -98,7 +112,7 @@ pub(crate) struct GossipProtocol {
     next_tick: Duration,
     ticks: u32,
     outbox: BTreeMap<SocketAddr, Vec<GossipMessage>>,
-    pub(crate) events: EventQueue,
+    pub(crate) events: EventQueues,
     pub(crate) metrics: GossipMetrics,
 }
 
@@ -115,21 +129,26 @@ impl GossipProtocol {
                 own.state.write(key, Some(value));
             }
         });
+        let codec = FrameCodec::new(&setup.group, own_key, setup.frame_bytes_max);
+        table.digest_bytes_max = codec.message_bytes_max();
         let timing = RouterTiming {
             interval: config.heartbeat,
+            idle_round: pace::quiet_time(config.heartbeat),
             fetch_after: config.fetch_after,
             retention: config.message_retention,
         };
         Self {
-            codec: FrameCodec::new(&setup.group, own_key),
             table,
             overlay: NeighborOverlay::new(&config),
-            router: BroadcastRouter::new(own_key, timing),
+            router: BroadcastRouter::new(own_key, timing, codec.ids_max()),
+            codec,
+            fragments: FragmentAssembly::default(),
             flow: UpdateFlow::new(config.update_bytes_per_second),
             doubts: BTreeMap::new(),
             doubt_timers: Default::default(),
             early_deltas: BTreeMap::new(),
             pending_acks: BTreeMap::new(),
+            replies: ReplyOutbox::default(),
             next_id: BroadcastId {
                 stream: rng.u64(..),
                 number: 0,
@@ -138,12 +157,14 @@ impl GossipProtocol {
             join_passes: 0,
             has_join_news: false,
             has_joined: false,
+            table_source: None,
+            met_members: 0,
             wants_seeds: false,
             superseded_by: None,
             next_tick: config.heartbeat / TICKS_PER_HEARTBEAT,
             ticks: 0,
             outbox: BTreeMap::new(),
-            events: EventQueue::default(),
+            events: EventQueues::default(),
             metrics: GossipMetrics::default(),
             config,
             rng,
@@ -155,8 +176,9 @@ impl GossipProtocol {
         self.metrics.received_bytes += frame.len() as u64;
         match self.codec.decode(frame) {
             Ok((key, messages)) => {
+                let is_marked = messages.iter().any(GossipMessage::is_version_mark);
                 for message in messages {
-                    self.handle((key, from), message, now);
+                    self.handle((key, from), message, is_marked, now);
                 }
             }
             Err(FrameRejection::NewerVersion) => self.metrics.newer_frames += 1,
@@ -164,7 +186,14 @@ impl GossipProtocol {
         }
     }
 
-    fn handle(&mut self, sender: FrameSender, message: GossipMessage, now: Duration) {
+    /// Handles a message. `is_marked` says whether its frame has the mark of version 2.
+    fn handle(
+        &mut self,
+        sender: FrameSender,
+        message: GossipMessage,
+        is_marked: bool,
+        now: Duration,
+    ) {
         let (key, addr) = sender;
         match message {
             GossipMessage::Join(delta) => self.hear_join(sender, &delta, now),
@@ -178,7 +207,23 @@ impl GossipProtocol {
                 let batch = self.table.answer_digest(&digest);
                 self.send(addr, GossipMessage::Deltas(batch));
             }
-            GossipMessage::Deltas(batch) => self.hear_deltas(sender, &batch, now),
+            GossipMessage::Deltas(batch) => {
+                self.hear_deltas(sender, &batch, now);
+                self.continue_pass(sender, batch.resume_at);
+            }
+            GossipMessage::MoreDeltas(deltas) => {
+                self.hear_deltas(sender, &DeltaBatch::new(deltas, Vec::new()), now);
+            }
+            GossipMessage::Fragment(fragment) => {
+                let whole = self.fragments.insert(fragment);
+                match whole.map(|bytes| postcard::from_bytes(&bytes)) {
+                    None => {}
+                    Some(Err(_) | Ok(GossipMessage::Fragment(_))) => {
+                        self.metrics.malformed_frames += 1
+                    }
+                    Some(Ok(message)) => self.handle(sender, message, false, now),
+                }
+            }
             // Another process has this node's name. The messages above settle which one stays.
             _ if key == self.table.own_key() => {}
             GossipMessage::Heartbeat {
@@ -191,16 +236,26 @@ impl GossipProtocol {
                 }
                 if let Some(link) = self.overlay.links.get_mut(&key) {
                     link.differs = checksum != self.table.checksum();
+                    (link.checksum, link.reads_version_2) = (checksum, is_marked);
+                    if status.needs_answer() {
+                        link.pace.owe_heartbeat();
+                    }
                 }
                 self.check_sender(sender);
                 self.update_router(now);
-                self.router.hear_status(key, &status, now);
+                self.router.hear_status(key, &status, is_marked, now);
             }
             GossipMessage::Payload(payload) => self.hear_payload(sender, &payload, false, now),
             GossipMessage::Reminder(payload) => self.hear_payload(sender, &payload, true, now),
             GossipMessage::Fetch(ids) => self.router.hear_fetch(key, &ids, now),
             GossipMessage::Disconnect => self.overlay.hear_disconnect(key),
-            GossipMessage::Ping => self.send(addr, GossipMessage::Pong),
+            GossipMessage::Overdue(ids) => self.router.hear_overdue(key, &ids, now),
+            GossipMessage::Ping => {
+                if let Some(link) = self.overlay.links.get_mut(&key) {
+                    link.pace.owe_heartbeat();
+                }
+                self.send(addr, GossipMessage::Pong);
+            }
             GossipMessage::Pong => {
                 self.overlay.hear_pong(key, now);
                 if self.check_sender(sender) {
@@ -208,6 +263,8 @@ impl GossipProtocol {
                 }
             }
             GossipMessage::Ack(id) => self.hear_ack(key, id),
+            GossipMessage::Reply(reply) => self.hear_reply(sender, reply),
+            GossipMessage::ReplyAck(id) => self.replies.remove(id),
         }
     }
 
@@ -228,28 +285,30 @@ impl GossipProtocol {
         if !is_new && !is_reminder {
             return;
         }
-        match postcard::from_bytes(&payload.body) {
-            Ok(BroadcastBody::Delta(delta)) => self.hear_broadcast_delta(sender, delta, now),
-            Ok(BroadcastBody::Message(message)) => self.hear_message(payload, message, is_new),
+        match postcard::take_from_bytes(&payload.body) {
+            Ok((BroadcastBody::Delta(delta), _)) => self.hear_broadcast_delta(sender, delta, now),
+            Ok((BroadcastBody::Message(message), trailer)) => {
+                self.hear_message(payload, (message, trailer), is_new);
+            }
             Err(_) => self.metrics.malformed_frames += 1,
         }
     }
 
     /// Starts a broadcast with the next id of this node.
-    fn publish(&mut self, body: &BroadcastBody, now: Duration) -> BroadcastPayload {
-        let id = self.next_id;
-        self.next_id.number += 1;
-        self.publish_as(id, body, now)
+    fn publish(&mut self, body: &BroadcastBody, now: Duration) {
+        let id = self.take_id();
+        self.publish_as(id, encode_after(Vec::new(), body), now);
     }
 
-    fn publish_as(
-        &mut self,
-        id: BroadcastId,
-        body: &BroadcastBody,
-        now: Duration,
-    ) -> BroadcastPayload {
+    fn take_id(&mut self) -> BroadcastId {
+        let id = self.next_id;
+        self.next_id.number += 1;
+        id
+    }
+
+    fn publish_as(&mut self, id: BroadcastId, body: Vec<u8>, now: Duration) -> BroadcastPayload {
         self.update_router(now);
-        let payload = BroadcastPayload::new(id, encode_after(Vec::new(), body).into());
+        let payload = BroadcastPayload::new(id, body.into());
         self.router.accept(&payload, None, now);
         payload
     }
@@ -265,7 +324,7 @@ impl GossipProtocol {
             let is_large = self.table.undoubted_count() > self.config.flood_members_max;
             let first = self.table.records().find(|(_, record)| !record.is_doubted);
             self.router
-                .set_root(first.map(|(key, _)| key).filter(|_| is_large));
+                .set_root(first.map(|(key, _)| key).filter(|_| is_large), now);
         }
         if std::mem::take(&mut self.overlay.is_changed) {
             let neighbors = self.overlay.links.keys().copied();
@@ -286,6 +345,7 @@ impl GossipProtocol {
             self.ticks = self.ticks.wrapping_add(1);
             self.check_members(is_paused, now);
             self.send_reminders(now);
+            self.repeat_replies(now);
             if self.ticks.is_multiple_of(TICKS_PER_HEARTBEAT) {
                 let is_congested = self.router.is_congested(now);
                 let members = self.table.undoubted_count();
@@ -301,17 +361,28 @@ impl GossipProtocol {
     pub(crate) fn take_frames(&mut self, now: Duration) -> Vec<(SocketAddr, Bytes)> {
         self.update_router(now);
         for (key, message) in self.router.take_outbox() {
-            let link = self.overlay.links.get(&key);
-            let addr = link.map(|link| link.addr);
+            let link = self.overlay.links.get_mut(&key);
+            let addr = link.as_ref().map(|link| link.addr);
             let addr = addr.or_else(|| Some(self.table.get(key)?.identity.addr));
             let message = match message {
                 RouterMessage::Payload(payload) => GossipMessage::Payload(payload),
                 RouterMessage::Fetch(ids) => GossipMessage::Fetch(ids),
-                RouterMessage::Status(status) => GossipMessage::Heartbeat {
-                    claim: link.map(|link| link.claim).unwrap_or_default(),
-                    checksum: self.table.checksum(),
-                    status,
-                },
+                RouterMessage::Overdue(ids) => GossipMessage::Overdue(ids),
+                RouterMessage::Status(status) => {
+                    let claim = link.as_ref().map(|link| link.claim).unwrap_or_default();
+                    let checksum = self.table.checksum();
+                    if let Some(link) = link {
+                        let pause = self.overlay.quiet_pause * u32::from(link.is_quiet());
+                        if !link.pace.admit((claim, checksum, &status), pause, now) {
+                            continue;
+                        }
+                    }
+                    GossipMessage::Heartbeat {
+                        claim,
+                        checksum,
+                        status,
+                    }
+                }
             };
             if let Some(addr) = addr {
                 self.send(addr, message);
@@ -319,7 +390,7 @@ impl GossipProtocol {
         }
         let mut frames = Vec::new();
         for (addr, messages) in std::mem::take(&mut self.outbox) {
-            for frame in self.codec.encode(&messages) {
+            for frame in self.codec.encode(messages) {
                 self.metrics.sent_bytes += frame.len() as u64;
                 frames.push((addr, frame));
             }
@@ -333,8 +404,8 @@ impl GossipProtocol {
         self.router.send_statuses(true, now);
     }
 
-    /// Returns whether every neighbour has heard of all broadcasts.
+    /// Returns whether every neighbour has heard of all broadcasts, and all replies have arrived.
     pub(crate) fn is_flushed(&self) -> bool {
-        self.router.is_flushed()
+        self.router.is_flushed() && self.replies.is_empty()
     }
 }

@@ -6,6 +6,10 @@
 //! and fetches announced broadcasts that do not arrive. That repairs losses, broken trees and
 //! partitions, for as long as the log keeps a broadcast.
 //!
+//! A node that had to fetch a broadcast is behind a break in the tree. The node tells its
+//! neighbours that the broadcast is overdue, and they fetch it without waiting. A broadcast
+//! therefore waits for one fetch timer, however many breaks it crosses.
+//!
 //! Invariant: [`BroadcastRouter::accept`] returns true at most once for an id. Pure logic: callers
 //! pass the time, choose the neighbours and drain the outbox.
 
@@ -30,9 +34,11 @@ pub(crate) const FLOOD_MEMBERS_MAX: usize = 200;
 const IDS_MAX: usize = 512;
 /// Announced broadcasts that a node waits for. Further announcements are not acknowledged.
 const MISSING_MAX: usize = 1 << 16;
-/// One in this many nodes pushes a fetched broadcast along the tree. Where the tree is broken, many
-/// nodes fetch at once, and a push would mostly reach a node that has fetched already.
+/// One in this many nodes pushes a fetched broadcast to the tree neighbours that cannot be told
+/// that it is overdue. More pushes would mostly reach nodes that have fetched already.
 const FETCHERS_PER_PUSH: u64 = 8;
+/// The tree counts as idle after this many intervals without a broadcast or a new root.
+const ACTIVE_INTERVALS: u32 = 10;
 const FETCH_TRIES_MAX: usize = 24;
 /// Bytes of payloads in the answer to one fetch. The rest is fetched again.
 const FETCH_BYTES_MAX: usize = 4 << 20;
@@ -46,6 +52,8 @@ const BACKLOG_WEIGHT_MAX: u64 = 2 << 20;
 pub(crate) struct RouterTiming {
     /// The time between statuses on an idle link, and between the rounds of the tree.
     pub(crate) interval: Duration,
+    /// The time between the rounds of an idle tree, if that is longer.
+    pub(crate) idle_round: Duration,
     /// How long an announced broadcast may take along the tree, before the node fetches it.
     pub(crate) fetch_after: Duration,
     /// How long the log keeps a broadcast.
@@ -99,12 +107,27 @@ pub(crate) struct LinkStatus {
     wants_answer: bool,
 }
 
+impl LinkStatus {
+    /// Returns whether the sender waits for a status in return.
+    pub(crate) fn needs_answer(&self) -> bool {
+        self.wants_answer || self.offset > 0 || self.length > 0
+    }
+
+    /// Returns whether the status adds nothing to an earlier status. The receiver extrapolates the
+    /// uptime.
+    pub(crate) fn repeats(&self, earlier: &Self) -> bool {
+        let content = |s: &Self| (s.beacon, s.is_graft, s.acknowledged, s.base);
+        !self.needs_answer() && content(self) == content(earlier)
+    }
+}
+
 /// A message between the routers of two neighbours.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RouterMessage {
     Payload(BroadcastPayload),
     Status(LinkStatus),
     Fetch(Vec<BroadcastId>),
+    Overdue(Vec<BroadcastId>),
 }
 
 #[derive(Debug, Default)]
@@ -120,12 +143,25 @@ struct RouterLink {
     waiting_since: Duration,
     /// A position of the neighbour's log.
     expected: u64,
+    /// Whether the neighbour understands [`RouterMessage::Overdue`], and the ids to send in it.
+    takes_overdue: bool,
+    overdue: Vec<BroadcastId>,
+}
+
+impl RouterLink {
+    /// Returns the age of the oldest broadcast that is meant for the neighbour.
+    fn age_max(&self, retention: Duration, now: Duration) -> Option<Duration> {
+        let (heard, uptime) = self.heard?;
+        Some((uptime + now.saturating_sub(heard)).min(retention))
+    }
 }
 
 #[derive(Debug, Default)]
 struct MissingBroadcast {
     holders: Vec<u64>,
     tries: usize,
+    /// Until then, the answer to a fetch out of turn is on its way.
+    awaited_until: Duration,
 }
 
 /// One node's part of the broadcast protocol.
@@ -133,6 +169,8 @@ struct MissingBroadcast {
 pub(crate) struct BroadcastRouter {
     own_key: u64,
     timing: RouterTiming,
+    /// Ids in one message of this node.
+    ids_max: usize,
     links: BTreeMap<u64, RouterLink>,
     /// `None` while the node floods.
     tree: Option<TreePosition>,
@@ -143,6 +181,8 @@ pub(crate) struct BroadcastRouter {
     fetches: VecDeque<(Duration, BroadcastId)>,
     next_status: Duration,
     next_round: Duration,
+    next_idle_round: Duration,
+    active_until: Duration,
     /// The end of the log at the last status round.
     round_position: u64,
     outbox: Vec<(u64, RouterMessage)>,
@@ -150,10 +190,11 @@ pub(crate) struct BroadcastRouter {
 
 impl BroadcastRouter {
     /// Creates a flooding router. Times count from the start of the node.
-    pub(crate) fn new(own_key: u64, timing: RouterTiming) -> Self {
+    pub(crate) fn new(own_key: u64, timing: RouterTiming, ids_max: usize) -> Self {
         Self {
             own_key,
             timing,
+            ids_max: ids_max.min(IDS_MAX),
             next_status: timing.interval,
             ..Self::default()
         }
@@ -161,12 +202,18 @@ impl BroadcastRouter {
 
     /// Returns the messages to send, each with the key of its neighbour.
     pub(crate) fn take_outbox(&mut self) -> Vec<(u64, RouterMessage)> {
+        for (&peer, link) in &mut self.links {
+            let ids = std::mem::take(&mut link.overdue);
+            let overdue = |ids: &[BroadcastId]| (peer, RouterMessage::Overdue(ids.to_vec()));
+            self.outbox.extend(ids.chunks(self.ids_max).map(overdue));
+        }
         std::mem::take(&mut self.outbox)
     }
 
     /// Selects the tree below `root`, or the flood. All nodes should choose the same root.
-    pub(crate) fn set_root(&mut self, root: Option<u64>) {
+    pub(crate) fn set_root(&mut self, root: Option<u64>, now: Duration) {
         if root != self.tree.as_ref().map(TreePosition::root) {
+            self.active_until = now + self.timing.interval * ACTIVE_INTERVALS;
             let parent = self.parent();
             self.tree = root.map(|root| TreePosition::new(self.own_key, root, parent));
         }
@@ -211,8 +258,10 @@ impl BroadcastRouter {
             }
             return false;
         }
-        let MissingBroadcast { mut holders, tries } =
-            self.missing.remove(&payload.id).unwrap_or_default();
+        self.active_until = now + self.timing.interval * ACTIVE_INTERVALS;
+        let MissingBroadcast {
+            mut holders, tries, ..
+        } = self.missing.remove(&payload.id).unwrap_or_default();
         let is_fetched = tries > 0 && from.is_some_and(|peer| holders.contains(&peer));
         let draw = hash_numbers(&[self.own_key, payload.id.stream, payload.id.number]);
         let is_pushed = !is_fetched || draw.is_multiple_of(FETCHERS_PER_PUSH);
@@ -221,10 +270,15 @@ impl BroadcastRouter {
         let is_attached = |tree: &TreePosition| tree.is_root || tree.parent.is_some();
         let tree = self.tree.as_ref();
         let tree = tree.filter(|tree| from.is_some() || is_attached(tree));
-        for (&peer, link) in &self.links {
+        for (&peer, link) in self.links.iter_mut().filter(|(p, _)| !holders.contains(p)) {
             let is_edge =
                 |tree: &TreePosition| is_pushed && (link.is_child || tree.parent == Some(peer));
-            if tree.is_none_or(is_edge) && !holders.contains(&peer) {
+            if tree.is_some() && is_fetched && link.takes_overdue {
+                let age = Duration::from_millis(payload.age_ms.into());
+                if link.age_max(self.timing.retention, now) >= Some(age) {
+                    link.overdue.push(payload.id);
+                }
+            } else if tree.is_none_or(is_edge) {
                 let message = RouterMessage::Payload(payload.forwarded());
                 self.outbox.push((peer, message));
             }
@@ -250,7 +304,13 @@ impl BroadcastRouter {
     }
 
     /// Handles a neighbour's status.
-    pub(crate) fn hear_status(&mut self, peer: u64, status: &LinkStatus, now: Duration) {
+    pub(crate) fn hear_status(
+        &mut self,
+        peer: u64,
+        status: &LinkStatus,
+        takes_overdue: bool,
+        now: Duration,
+    ) {
         if !self.links.contains_key(&peer) {
             return;
         }
@@ -269,6 +329,7 @@ impl BroadcastRouter {
         if (link.acknowledged + 1..=link.announced).contains(&status.acknowledged) {
             (link.acknowledged, link.waiting_since) = (status.acknowledged, now);
         }
+        link.takes_overdue = takes_overdue;
         let uptime = Duration::from_millis(status.uptime_ms.into());
         let is_first = link.heard.replace((now, uptime)).is_none();
         (link.is_child, link.beacon) = (status.is_graft, status.beacon);
@@ -297,6 +358,24 @@ impl BroadcastRouter {
             return false;
         }
         true
+    }
+
+    /// Fetches broadcasts at once that a neighbour had to fetch too.
+    pub(crate) fn hear_overdue(&mut self, peer: u64, ids: &[BroadcastId], now: Duration) {
+        let mut wanted = Vec::new();
+        for id in ids.iter().take(IDS_MAX) {
+            self.hear_id(*id, peer, now);
+            if let Some(missing) = self.missing.get_mut(id).filter(|m| m.tries == 0) {
+                (missing.tries, missing.awaited_until) = (1, now + self.timing.fetch_after);
+                wanted.push(*id);
+            }
+        }
+        self.send_fetches(peer, &wanted);
+    }
+
+    fn send_fetches(&mut self, peer: u64, ids: &[BroadcastId]) {
+        let fetch = |ids: &[BroadcastId]| (peer, RouterMessage::Fetch(ids.to_vec()));
+        self.outbox.extend(ids.chunks(self.ids_max).map(fetch));
     }
 
     /// Answers a fetch.
@@ -333,9 +412,11 @@ impl BroadcastRouter {
             }
             self.fetches.pop_front();
             let Some(missing) = missing else { continue };
-            let holder = missing.holders[missing.tries % missing.holders.len()];
-            fetches.entry(holder).or_default().push(id);
-            missing.tries += 1;
+            if now >= missing.awaited_until {
+                let holder = missing.holders[missing.tries % missing.holders.len()];
+                fetches.entry(holder).or_default().push(id);
+                missing.tries += 1;
+            }
             if missing.tries < FETCH_TRIES_MAX {
                 self.fetches.push_back((now + self.timing.fetch_after, id));
             } else {
@@ -343,26 +424,30 @@ impl BroadcastRouter {
             }
         }
         for (peer, ids) in fetches {
-            let fetch = |ids: &[BroadcastId]| (peer, RouterMessage::Fetch(ids.to_vec()));
-            self.outbox.extend(ids.chunks(IDS_MAX).map(fetch));
+            self.send_fetches(peer, &ids);
         }
     }
 
     /// Sends a status to every neighbour.
     pub(crate) fn send_statuses(&mut self, wants_answer: bool, now: Duration) {
         let interval = self.timing.interval;
+        let is_active = now < self.active_until;
         self.round_position = self.log.end();
         self.next_status = match &mut self.tree {
             Some(tree) if tree.is_root => {
                 if now >= self.next_round {
-                    tree.start_round();
+                    // A new round is news on every link, so an idle tree has few rounds.
+                    if is_active || now >= self.next_idle_round {
+                        tree.start_round();
+                        self.next_idle_round = now + self.timing.idle_round;
+                    }
                     self.next_round = now + interval;
                 }
                 self.next_round
             }
             // The next beacon normally comes first and causes the next status.
-            Some(_) => now + interval * 5 / 4,
-            None => now + interval,
+            Some(_) if is_active => now + interval * 5 / 4,
+            _ => now + interval,
         };
         for peer in self.links.keys().copied().collect::<Vec<_>>() {
             self.send_status(peer, wants_answer, now);
@@ -380,9 +465,12 @@ impl BroadcastRouter {
             (link.announced, link.waiting_since) = (link.acknowledged, now);
         }
         let (start, mut ids) = (link.announced, Vec::new());
-        if let Some((heard, uptime)) = link.heard {
-            let age_max = (uptime + now.saturating_sub(heard)).min(self.timing.retention);
-            while let Some(entry) = self.log.at(link.announced).filter(|_| ids.len() < IDS_MAX) {
+        if let Some(age_max) = link.age_max(self.timing.retention, now) {
+            while let Some(entry) = self
+                .log
+                .at(link.announced)
+                .filter(|_| ids.len() < self.ids_max)
+            {
                 if entry.age(now) <= age_max && !entry.holders.contains(&peer) {
                     ids.push(entry.id());
                 }

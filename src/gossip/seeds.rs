@@ -29,6 +29,21 @@ enum SeedKind {
     Function(Arc<SeedFunction>),
 }
 
+/// The result of one round of lookups.
+#[derive(Debug, Default)]
+pub(super) struct FoundSeeds {
+    pub(super) addrs: Vec<SocketAddr>,
+    /// Why the first of the failed lookups failed.
+    pub(super) problem: Option<String>,
+}
+
+impl FoundSeeds {
+    fn note_problem(&mut self, problem: String) {
+        tracing::warn!("{problem}");
+        self.problem.get_or_insert(problem);
+    }
+}
+
 impl SeedSource {
     /// Uses every address of a DNS name, given as `host:port`.
     pub fn dns(name: impl Into<String>) -> Self {
@@ -44,30 +59,45 @@ impl SeedSource {
     }
 
     /// Returns the current addresses. A failure is logged and leaves out the seeds concerned.
-    pub(super) async fn resolve(self) -> Vec<SocketAddr> {
+    pub(super) async fn resolve(self) -> FoundSeeds {
         let seeds = match self.0 {
             SeedKind::List(seeds) => Ok(seeds),
             SeedKind::Function(function) => tokio::task::spawn_blocking(move || function())
                 .await
                 .unwrap_or_else(|panic| Err(io::Error::other(panic))),
         };
-        let seeds = seeds.inspect_err(|error| tracing::warn!(%error, "cannot read the seeds"));
-        let seeds = seeds.unwrap_or_default();
+        let mut found = FoundSeeds::default();
+        let seeds = seeds.unwrap_or_else(|error| {
+            found.note_problem(format!("cannot read the seeds: {error}"));
+            Vec::new()
+        });
         let lookups = seeds.iter().take(SEEDS_MAX).map(|seed| async move {
             let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(seed.trim()));
-            let found = lookup.await.unwrap_or_else(|late| Err(late.into()));
-            found.inspect_err(|error| tracing::warn!(seed, %error, "cannot resolve a seed"))
+            (seed, lookup.await.unwrap_or_else(|late| Err(late.into())))
         });
-        let found = join_all(lookups).await;
-        found.into_iter().flatten().flatten().collect()
+        for (seed, result) in join_all(lookups).await {
+            match result {
+                Ok(addrs) => found.addrs.extend(addrs),
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    found.note_problem(format!("the seed {seed:?} is not of the form host:port"));
+                }
+                Err(error) => {
+                    found.note_problem(format!("cannot resolve the seed {seed:?}: {error}"));
+                }
+            }
+        }
+        found
     }
 }
 
 fn read_file(path: &Path) -> io::Result<Vec<String>> {
     let mut bytes = Vec::new();
-    File::open(path)?
+    let with_path = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
+    File::open(path)
+        .map_err(with_path)?
         .take(FILE_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)?;
+        .read_to_end(&mut bytes)
+        .map_err(with_path)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!(
             "{} is larger than 4 MiB",

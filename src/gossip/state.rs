@@ -135,6 +135,7 @@ impl VersionedState {
         }
         let live_keys: Option<BTreeSet<u64>> = match &delta.live_keys {
             Some(keys) => Some(keys.iter().copied().collect()),
+            None if delta.from == 0 && self.entries.is_empty() => Some(BTreeSet::new()),
             None if delta.from == 0 => {
                 Some(delta.entries.iter().map(|e| hash_key(&e.key)).collect())
             }

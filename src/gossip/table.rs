@@ -3,7 +3,7 @@
 //! Members are sorted by a 64-bit key. An exchange has up to four messages: a summary with one
 //! checksum for each of 64 key ranges, a digest of the ranges that differ, the deltas that the
 //! digest lacks, and the deltas asked for in return. No message grows with the group: a digest
-//! stops at [`DIGEST_ENTRIES_MAX`] members, and the next digest continues there.
+//! stops at [`DIGEST_ENTRIES_MAX`] members or at a full frame, and the next digest continues there.
 //!
 //! Invariants: records only move forward in the order (generation, version, doubted). Only the
 //! owner raises its version, which also refutes a doubt. A doubted member is never added to a
@@ -25,6 +25,10 @@ const BUCKET_BITS: u32 = 6;
 const BUCKETS: usize = 1 << BUCKET_BITS;
 /// An upper bound for the encoded key, generation and flags of a delta.
 const DELTA_OVERHEAD_BYTES: usize = 24;
+/// Upper bounds for an encoded entry and an encoded range of a digest, and for the rest.
+const DIGEST_ENTRY_BYTES: usize = 28;
+const DIGEST_RANGE_BYTES: usize = 20;
+const DIGEST_OVERHEAD_BYTES: usize = 16;
 /// A table refuses further members.
 const MEMBERS_MAX: usize = 1 << 16;
 
@@ -143,6 +147,8 @@ pub(crate) struct StateTable<I> {
     undoubted: usize,
     /// Where the next digest starts.
     cursor: u64,
+    /// A digest stops before its encoding can exceed this size.
+    pub(crate) digest_bytes_max: usize,
 }
 
 impl<I: RecordIdentity> StateTable<I> {
@@ -154,6 +160,7 @@ impl<I: RecordIdentity> StateTable<I> {
             checksums: [0; BUCKETS],
             undoubted: 0,
             cursor: 0,
+            digest_bytes_max: usize::MAX,
         };
         table.insert(MemberRecord {
             identity,
@@ -271,11 +278,20 @@ impl<I: RecordIdentity> StateTable<I> {
             entries: Vec::new(),
             is_full_pass,
         };
+        let is_full = |digest: &PartialDigest| {
+            let bytes = DIGEST_OVERHEAD_BYTES
+                + DIGEST_ENTRY_BYTES * (digest.entries.len() + 1)
+                + DIGEST_RANGE_BYTES * (digest.ranges.len() + 1);
+            digest.entries.len() == DIGEST_ENTRIES_MAX || bytes > self.digest_bytes_max
+        };
         for range in ranges {
+            if is_full(&digest) {
+                break;
+            }
             let records = self.records.range(range.clone());
             for (&key, _) in records.filter(|(_, record)| !record.is_doubted) {
                 digest.entries.push(self.entry(key));
-                if digest.entries.len() == DIGEST_ENTRIES_MAX {
+                if is_full(&digest) {
                     digest.ranges.push(*range.start()..=key);
                     return digest;
                 }

@@ -1,11 +1,16 @@
 //! Tests of whole groups, on the memory transport in virtual time unless they concern sockets.
 
 mod broadcasts;
+mod first_release;
 mod garbage;
+mod joining;
+mod lifecycle;
 mod membership;
 mod reconciliation;
+mod replies;
 #[cfg(feature = "gossip-eval")]
 mod scenarios;
+mod small_frames;
 mod sockets;
 
 use std::net::SocketAddr;
@@ -66,15 +71,18 @@ fn drain(node: &Node) -> Vec<Event> {
 
 /// Takes the queued events, in words.
 fn story(node: &Node) -> Vec<String> {
-    let describe = |event| match event {
+    drain(node).into_iter().map(describe).collect()
+}
+
+fn describe(event: Event) -> String {
+    match event {
         Event::Joined(member) => format!("{} joined {:?}", member.name, member.state),
         Event::Left { member, reason } => format!("{member} left: {reason}"),
         Event::Lost { member } => format!("{member} lost"),
         Event::State { member, key, value } => format!("{member} {key}={value:?}"),
         Event::Message(message) => format!("{} sent {}", message.from, message.tag),
         Event::Lagged { missed } => format!("missed {missed}"),
-    };
-    drain(node).into_iter().map(describe).collect()
+    }
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {

@@ -19,6 +19,8 @@ pub use self::sockets::{SocketProtocols, SocketTransport};
 
 /// The largest frame. It fits in one UDP datagram.
 pub const FRAME_BYTES_MAX: usize = 63 << 10;
+/// The least that a transport may state as its [largest frame](GossipTransport::frame_bytes_max).
+pub const FRAME_BYTES_MIN: usize = 512;
 
 /// Carries whole frames between addresses.
 ///
@@ -29,11 +31,23 @@ pub trait GossipTransport: Send + 'static {
     /// Returns the address at which this transport receives.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Queues a frame of up to [`FRAME_BYTES_MAX`] bytes, or drops it. Must not block.
+    /// Returns the largest frame that the transport carries, at least [`FRAME_BYTES_MIN`]. A node
+    /// asks once, at its start, and cuts longer messages into fragments.
+    fn frame_bytes_max(&self) -> usize {
+        FRAME_BYTES_MAX
+    }
+
+    /// Queues a frame of up to [`Self::frame_bytes_max`] bytes, or drops it. Must not block.
     fn send(&mut self, to: SocketAddr, frame: Bytes);
 
     /// Returns the next frame, with an address at which its sender receives. `None` stops the node.
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SocketAddr, Bytes)>>;
+
+    /// Returns the next address whose node turned out to have another secret. A transport without
+    /// admission has none. [`super::GossipNode::joined`] reports the address.
+    fn poll_refusal(&mut self, _cx: &mut Context<'_>) -> Poll<SocketAddr> {
+        Poll::Pending
+    }
 
     /// Releases the address, so that a new transport can take it.
     fn close(self: Box<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {

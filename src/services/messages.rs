@@ -24,7 +24,7 @@ use crate::base::config::NodeOptions;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::{clock, timeouts};
-use crate::gossip::limits;
+use crate::gossip::{GossipError, limits};
 use crate::network::peers::{MemberInfo, PeerNetwork};
 use crate::network::request::{PeerRequest, RequestKind, RequestTable};
 use crate::services::events::EventService;
@@ -36,6 +36,9 @@ const FLOODED_ACK: u8 = 4;
 
 /// With the watchers' half, this leaves a quarter of the control connections for other commands.
 const RECEIVERS_MAX: usize = crate::control::CONNECTIONS_MAX / 4;
+
+/// Shorter than the library's tags, because members of the first release drop a longer tag.
+const TAG_BYTES_MAX: usize = 200;
 
 const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= crate::network::peers::ANNOUNCE_BYTES_MAX);
 
@@ -79,10 +82,15 @@ impl Default for MessageState {
     }
 }
 
+fn check_message(tag: &str, body_bytes: usize) -> Result<(), GossipError> {
+    limits::check_text("the tag", tag, TAG_BYTES_MAX)?;
+    limits::check_message(tag, body_bytes)
+}
+
 impl MessageState {
     /// Queues a message for the receivers. Returns false if the message exceeds the limits.
     fn deliver(&self, author: NodeId, message: PeerBroadcast) -> bool {
-        let is_valid = limits::check_message(&message.tag, message.body.len()).is_ok();
+        let is_valid = check_message(&message.tag, message.body.len()).is_ok();
         if is_valid {
             let now = self.started.elapsed();
             self.inbox

@@ -3,6 +3,9 @@
 //! A frame is a CRC-32 (little endian), a version byte, the sender's key (little endian) and one or
 //! more postcard messages. The checksum covers the group's name and the rest of the frame. The
 //! checksum and the version byte keep their place in every version.
+//!
+//! A node of version 1 drops a whole frame for one unknown message. The messages of version 2
+//! therefore travel in frames of their own, and all other messages still in frames of version 1.
 
 use std::net::SocketAddr;
 
@@ -10,13 +13,21 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::MemberIdentity;
+use super::fragments::{MessageFragment, split_message};
 use super::overlay::LinkClaim;
 use crate::gossip::router::{BroadcastId, BroadcastPayload, LinkStatus};
 use crate::gossip::table::{DeltaBatch, MemberDelta, PartialDigest, TableSummary};
 use crate::gossip::transport::FRAME_BYTES_MAX;
 
-pub(crate) const GOSSIP_FRAME_VERSION: u8 = 1;
+/// The newest version that this release reads and writes.
+pub(crate) const GOSSIP_FRAME_VERSION: u8 = 2;
+const VERSION_OFFSET: usize = 4;
 const HEADER_BYTES: usize = 4 + 1 + 8;
+/// Upper bounds for an encoded heartbeat without its ids, and for an id.
+const HEARTBEAT_BYTES: usize = 96;
+const ID_BYTES: usize = 18;
+/// An upper bound for the kind of a message and the length of its list.
+const LIST_OVERHEAD_BYTES: usize = 4;
 
 /// A message from one node to another. Variants may only be appended.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -39,9 +50,39 @@ pub(crate) enum GossipMessage {
     /// A broadcast sent again by its author, to be acknowledged even if it is a duplicate.
     Reminder(BroadcastPayload),
     Ack(BroadcastId),
+    // Version 2 begins here.
+    /// Broadcasts that the sender had to fetch. The tree will not bring them to the receiver either.
+    Overdue(Vec<BroadcastId>),
+    Reply(ApplicationReply),
+    ReplyAck(BroadcastId),
+    /// A part of a batch that exceeds a frame. The last part is sent as `Deltas`.
+    MoreDeltas(Vec<MemberDelta<MemberIdentity>>),
+    Fragment(MessageFragment),
 }
 
-/// The content of a broadcast.
+impl GossipMessage {
+    /// Follows each heartbeat, and says that the sender reads version 2. A node of version 1 never
+    /// sends an empty fetch, and ignores it.
+    const VERSION_MARK: Self = Self::Fetch(Vec::new());
+
+    pub(super) fn is_version_mark(&self) -> bool {
+        matches!(self, Self::Fetch(ids) if ids.is_empty())
+    }
+
+    fn version(&self) -> u8 {
+        match self {
+            Self::Overdue(_)
+            | Self::Reply(_)
+            | Self::ReplyAck(_)
+            | Self::MoreDeltas(_)
+            | Self::Fragment(_) => 2,
+            _ => 1,
+        }
+    }
+}
+
+/// The content of a broadcast. If the author waits for replies, its waiting time follows, in
+/// milliseconds (u32). A node of version 1 ignores those bytes, and passes them on.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum BroadcastBody {
     Delta(MemberDelta<MemberIdentity>),
@@ -53,6 +94,14 @@ pub(crate) enum BroadcastBody {
 pub(crate) struct ApplicationMessage {
     pub(crate) author: String,
     pub(crate) ack_to: Option<SocketAddr>,
+    pub(crate) tag: String,
+    pub(crate) body: Bytes,
+}
+
+/// An application's answer to the broadcast `id`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ApplicationReply {
+    pub(crate) id: BroadcastId,
     pub(crate) tag: String,
     pub(crate) body: Bytes,
 }
@@ -69,35 +118,87 @@ pub(crate) enum FrameRejection {
 pub(crate) struct FrameCodec {
     group_checksum: u32,
     own_key: u64,
+    frame_bytes_max: usize,
 }
 
 impl FrameCodec {
-    pub(crate) fn new(group: &str, own_key: u64) -> Self {
+    pub(crate) fn new(group: &str, own_key: u64, frame_bytes_max: usize) -> Self {
         Self {
             group_checksum: crc32fast::hash(group.as_bytes()),
             own_key,
+            frame_bytes_max,
         }
     }
 
-    /// Packs messages into as few frames as possible.
-    pub(crate) fn encode(&self, messages: &[GossipMessage]) -> Vec<Bytes> {
-        let (mut frames, mut frame) = (Vec::new(), self.header());
+    /// Returns the size of the largest message that needs no fragments.
+    pub(super) fn message_bytes_max(&self) -> usize {
+        self.frame_bytes_max - HEADER_BYTES
+    }
+
+    /// Returns the number of ids with which a heartbeat still fits in a frame.
+    pub(super) fn ids_max(&self) -> usize {
+        (self.message_bytes_max() - HEARTBEAT_BYTES) / ID_BYTES
+    }
+
+    /// Packs messages, in their order, into as few frames as possible.
+    pub(crate) fn encode(&self, messages: Vec<GossipMessage>) -> Vec<Bytes> {
+        let mut frames = Vec::new();
         for message in messages {
-            let start = frame.len();
-            frame = encode_after(frame, message);
-            if frame.len() > FRAME_BYTES_MAX && start > HEADER_BYTES {
-                let mut next = self.header();
-                next.extend(frame.drain(start..));
-                frames.push(self.seal(std::mem::replace(&mut frame, next)));
-            }
+            self.pack(message, &mut frames);
         }
-        frames.push(self.seal(frame));
-        frames
+        frames.into_iter().map(|frame| self.seal(frame)).collect()
     }
 
-    fn header(&self) -> Vec<u8> {
+    fn pack(&self, message: GossipMessage, frames: &mut Vec<Vec<u8>>) {
+        let mut frame = encode_after(self.header(message.version()), &message);
+        if matches!(message, GossipMessage::Heartbeat { .. }) {
+            frame = encode_after(frame, &GossipMessage::VERSION_MARK);
+        }
+        let bytes = &frame[HEADER_BYTES..];
+        let has_room = |last: &&mut Vec<u8>| {
+            last[VERSION_OFFSET] == message.version()
+                && last.len() + bytes.len() <= self.frame_bytes_max
+        };
+        if let Some(last) = frames.last_mut().filter(has_room) {
+            return last.extend_from_slice(bytes);
+        }
+        if frame.len() <= self.frame_bytes_max {
+            return frames.push(frame);
+        }
+        let parts = match message {
+            GossipMessage::Deltas(batch) if batch.deltas.len() > 1 => self.split_batch(batch),
+            _ => {
+                let fragments = split_message(&message, self.message_bytes_max());
+                fragments.into_iter().map(GossipMessage::Fragment).collect()
+            }
+        };
+        for part in parts {
+            self.pack(part, frames);
+        }
+    }
+
+    /// Splits a batch into parts that apply alone, so that a lost frame costs only one part. The
+    /// delta of a member stays whole, because a new member must appear with all its keys.
+    fn split_batch(&self, mut batch: DeltaBatch<MemberIdentity>) -> Vec<GossipMessage> {
+        let (mut parts, mut room) = (Vec::<Vec<_>>::new(), 0);
+        for delta in batch.deltas.drain(..batch.deltas.len() - 1) {
+            let size = delta.size();
+            match parts.last_mut() {
+                Some(part) if size <= room => part.push(delta),
+                _ => {
+                    parts.push(vec![delta]);
+                    room = self.message_bytes_max() - LIST_OVERHEAD_BYTES;
+                }
+            }
+            room = room.saturating_sub(size);
+        }
+        let parts = parts.into_iter().map(GossipMessage::MoreDeltas);
+        parts.chain([GossipMessage::Deltas(batch)]).collect()
+    }
+
+    fn header(&self, version: u8) -> Vec<u8> {
         let mut header = Vec::with_capacity(128);
-        header.extend([0, 0, 0, 0, GOSSIP_FRAME_VERSION]);
+        header.extend([0, 0, 0, 0, version]);
         header.extend(self.own_key.to_le_bytes());
         header
     }
@@ -124,7 +225,7 @@ impl FrameCodec {
             return Err(malformed);
         }
         let rest = match rest.split_first() {
-            Some((&GOSSIP_FRAME_VERSION, rest)) => rest,
+            Some((1..=GOSSIP_FRAME_VERSION, rest)) => rest,
             Some((version, _)) if *version > GOSSIP_FRAME_VERSION => {
                 return Err(FrameRejection::NewerVersion);
             }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::frame::{BroadcastBody, GossipMessage};
+use super::frame::{BroadcastBody, GossipMessage, encode_after};
 use super::{FrameSender, GossipProtocol, MemberIdentity};
 use crate::gossip::error::GossipError;
 use crate::gossip::event::{GossipEvent, GossipMember, MemberLiveness};
@@ -18,6 +18,7 @@ use crate::gossip::hash::hash_numbers;
 use crate::gossip::limits;
 use crate::gossip::router::BroadcastId;
 use crate::gossip::state::KeyChange;
+use crate::gossip::status::GossipHealth;
 use crate::gossip::table::{DeltaBatch, DeltaEffect, MemberDelta, MemberRecord};
 
 /// The key under which a leaving member writes its reason. Applications cannot use the empty key.
@@ -61,6 +62,7 @@ impl GossipProtocol {
         }
     }
 
+    /// Applies a batch, or a part of a batch, and answers it.
     pub(super) fn hear_deltas(
         &mut self,
         sender: FrameSender,
@@ -88,9 +90,12 @@ impl GossipProtocol {
             self.send(sender.1, GossipMessage::Deltas(answer));
         }
         self.has_join_news |= self.table.undoubted_count() > members;
-        let mut resume_at = batch.resume_at;
+    }
+
+    /// Continues a pass through the sender's table, after a batch has ended.
+    pub(super) fn continue_pass(&mut self, sender: FrameSender, mut resume_at: Option<u64>) {
         if resume_at.is_none() && self.join_passes > 0 {
-            self.has_joined = true;
+            (self.has_joined, self.table_source) = (true, Some(sender.1));
             self.join_passes -= 1;
             if !std::mem::take(&mut self.has_join_news) {
                 self.join_passes = 0;
@@ -100,6 +105,15 @@ impl GossipProtocol {
         if let Some(key) = resume_at {
             self.send(sender.1, GossipMessage::Digest(self.table.full_pass(key)));
         }
+    }
+
+    /// Returns whether this node has read the table of the node at `addr`, or has heard of that
+    /// node from another table. A node with several addresses can answer from another address.
+    pub(crate) fn has_joined_through(&self, addr: SocketAddr) -> bool {
+        self.table_source.is_some_and(|source| {
+            let mut peers = self.live_peers();
+            peers.any(|(_, peer)| source == addr || peer.addr == addr)
+        })
     }
 
     pub(super) fn hear_broadcast_delta(
@@ -173,6 +187,7 @@ impl GossipProtocol {
     }
 
     fn report_joined(&mut self, key: u64) {
+        self.met_members += 1;
         self.is_membership_changed = true;
         if let Some(record) = self.table.get(key) {
             let member = self.describe(key, record);
@@ -209,6 +224,7 @@ impl GossipProtocol {
             self.start_doubt(key, reason.is_some(), now);
             if let Some(reason) = reason {
                 let member = name;
+                tracing::info!(member, reason, "a member has left");
                 self.events.push(GossipEvent::Left { member, reason });
             }
         }
@@ -259,7 +275,7 @@ impl GossipProtocol {
                 }
             }
         }
-        let verdicts = self.overlay.check(now);
+        let verdicts = self.overlay.check(&self.table, now);
         for addr in verdicts.ping {
             self.send(addr, GossipMessage::Ping);
         }
@@ -314,13 +330,22 @@ impl GossipProtocol {
             // All neighbours of a dead member choose the same id, so the group hears one doubt.
             let stream = hash_numbers(&[key, delta.generation, version]);
             let id = BroadcastId { stream, number: 0 };
-            self.publish_as(id, &BroadcastBody::Delta(delta), now);
+            self.publish_as(
+                id,
+                encode_after(Vec::new(), &BroadcastBody::Delta(delta)),
+                now,
+            );
         }
     }
 
     /// Compares tables with a neighbour that differs, and looks for lost members and for seeds.
     pub(super) fn reconcile(&mut self) {
-        let differing = self.overlay.links.values().filter(|link| link.differs);
+        let checksum = self.table.checksum();
+        let differing = self
+            .overlay
+            .links
+            .values()
+            .filter(|l| l.differs_from(checksum));
         let differing: Vec<_> = differing.map(|link| link.addr).collect();
         if let Some(addr) = self.rng.choice(differing) {
             self.send(addr, GossipMessage::Summary(self.table.summary()));
@@ -394,7 +419,7 @@ impl GossipProtocol {
     }
 
     /// Returns whether any other member counts as alive.
-    pub(super) fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         self.live_peers().next().is_some()
     }
 
@@ -404,6 +429,39 @@ impl GossipProtocol {
             *key != self.table.own_key() && self.liveness(*key, record) == MemberLiveness::Alive
         });
         others.map(|(key, record)| (key, &record.identity))
+    }
+
+    /// Returns the members that were reported as lost, or have left, at or after a time.
+    pub(super) fn lost_since(
+        &self,
+        time: Duration,
+    ) -> impl Iterator<Item = (u64, &MemberIdentity)> {
+        let lost = self
+            .doubts
+            .iter()
+            .filter(move |(_, d)| d.is_reported && d.since >= time);
+        lost.filter_map(|(key, _)| Some((*key, &self.table.get(*key)?.identity)))
+    }
+
+    /// Returns the reason for which this node has left.
+    pub(crate) fn leave_reason(&self) -> Option<&str> {
+        self.table.own().state.get(LEAVE_KEY)
+    }
+
+    /// Returns the health of this node, if it is running.
+    pub(crate) fn health(&self) -> GossipHealth {
+        let records = self.table.records();
+        let lost = records.filter(|(key, r)| self.liveness(*key, r) == MemberLiveness::Lost);
+        GossipHealth::of_members(1 + self.live_peers().count(), lost.count())
+    }
+
+    /// Adds a queue of events that begins with the live members, and returns its number.
+    pub(crate) fn subscribe(&mut self) -> u64 {
+        let members = self.live_peers().filter_map(|(key, _)| self.member(key));
+        let mut members: Vec<_> = members.collect();
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        self.events
+            .subscribe(members.into_iter().map(GossipEvent::Joined))
     }
 
     fn liveness(&self, key: u64, record: &MemberRecord<MemberIdentity>) -> MemberLiveness {

@@ -3,25 +3,36 @@
 //! A receiver acknowledges directly to the author. An author that lacks acknowledgements sends the
 //! broadcast again, directly to members that have not confirmed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::GossipProtocol;
-use super::frame::{ApplicationMessage, BroadcastBody, GossipMessage};
+use super::frame::{ApplicationMessage, BroadcastBody, GossipMessage, encode_after};
 use crate::gossip::error::GossipError;
-use crate::gossip::event::{BroadcastReceipt, GossipEvent, ReceivedMessage};
+use crate::gossip::event::{BroadcastReceipt, GossipEvent, ReceivedMessage, ReplyAddress};
 use crate::gossip::router::{BroadcastId, BroadcastPayload};
 
 /// Members that get a reminder in one tick.
 const REMINDERS_MAX: usize = 32;
 
+/// What the author of a broadcast waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AwaitedAnswers {
+    Nothing,
+    Acks,
+    /// Acknowledgements and replies, for this long.
+    Replies(Duration),
+}
+
 /// A broadcast whose author waits for acknowledgements.
 #[derive(Debug)]
 pub(super) struct PendingAcks {
     payload: BroadcastPayload,
-    confirmed: BTreeSet<u64>,
+    pub(super) confirmed: BTreeSet<u64>,
+    pub(super) replies: BTreeMap<u64, ReceivedMessage>,
+    sent_at: Duration,
     remind_at: Duration,
 }
 
@@ -31,7 +42,7 @@ impl GossipProtocol {
         &mut self,
         tag: &str,
         body: &Bytes,
-        wants_acks: bool,
+        awaited: AwaitedAnswers,
         now: Duration,
     ) -> Result<Option<BroadcastId>, GossipError> {
         if !self.has_peers() {
@@ -40,6 +51,7 @@ impl GossipProtocol {
         if self.router.is_congested(now) {
             return Ok(None);
         }
+        let wants_acks = awaited != AwaitedAnswers::Nothing;
         let own = &self.table.own().identity;
         let message = ApplicationMessage {
             author: own.name.to_string(),
@@ -47,12 +59,18 @@ impl GossipProtocol {
             tag: tag.to_owned(),
             body: body.clone(),
         };
-        let payload = self.publish(&BroadcastBody::Message(message), now);
-        let id = payload.id;
+        let mut body = encode_after(Vec::new(), &BroadcastBody::Message(message));
+        if let AwaitedAnswers::Replies(wait) = awaited {
+            body = encode_after(body, &u32::try_from(wait.as_millis()).unwrap_or(u32::MAX));
+        }
+        let id = self.take_id();
+        let payload = self.publish_as(id, body, now);
         if wants_acks {
             let pending = PendingAcks {
                 payload: payload.forwarded(),
                 confirmed: BTreeSet::new(),
+                replies: BTreeMap::new(),
+                sent_at: now,
                 remind_at: now + self.config.fetch_after,
             };
             self.pending_acks.insert(id, pending);
@@ -63,7 +81,7 @@ impl GossipProtocol {
     pub(super) fn hear_message(
         &mut self,
         payload: &BroadcastPayload,
-        message: ApplicationMessage,
+        (message, trailer): (ApplicationMessage, &[u8]),
         is_new: bool,
     ) {
         // A node that has restarted can be offered the broadcasts of its earlier run.
@@ -74,11 +92,18 @@ impl GossipProtocol {
             self.send(addr, GossipMessage::Ack(payload.id));
         }
         if is_new {
+            let wait_ms = postcard::from_bytes::<u32>(trailer).ok();
+            let reply_to = message.ack_to.zip(wait_ms).map(|(to, ms)| ReplyAddress {
+                id: payload.id,
+                to,
+                wait: Duration::from_millis(ms.into()),
+            });
             self.events.push(GossipEvent::Message(ReceivedMessage {
                 from: message.author,
                 tag: message.tag,
                 body: message.body,
                 hops: payload.hops.into(),
+                reply_to,
             }));
         }
     }
@@ -104,9 +129,10 @@ impl GossipProtocol {
         self.pending_acks = pending_acks;
     }
 
-    /// Returns how many members have confirmed a broadcast.
-    pub(crate) fn ack_count(&self, id: BroadcastId) -> usize {
-        self.pending_acks.get(&id).map_or(0, |p| p.confirmed.len())
+    /// Returns how many members have confirmed a broadcast, and how many have replied.
+    pub(crate) fn count_answers(&self, id: BroadcastId) -> (usize, usize) {
+        let pending = self.pending_acks.get(&id);
+        pending.map_or((0, 0), |p| (p.confirmed.len(), p.replies.len()))
     }
 
     /// Stops waiting for acknowledgements, and returns the result so far.
@@ -120,6 +146,12 @@ impl GossipProtocol {
         let peers = self.live_peers();
         let silent = peers.filter(|(key, _)| !pending.confirmed.contains(key));
         receipt.unconfirmed = silent.map(|(_, id)| id.name.to_string()).collect();
+        let lost = self.lost_since(pending.sent_at);
+        let lost = lost.filter(|(key, _)| !pending.confirmed.contains(key));
+        receipt.lost = lost.map(|(_, id)| id.name.to_string()).collect();
+        receipt.replies = pending.replies.into_values().collect();
+        receipt.replies.sort_by(|a, b| a.from.cmp(&b.from));
+        receipt.lost.sort();
         receipt.confirmed.sort();
         receipt.unconfirmed.sort();
         receipt

@@ -4,6 +4,9 @@
 //! on the ring of keys. The member table serves as the passive view, so no shuffle is needed. The
 //! ring guarantees that every member is watched, and that healed partitions grow together.
 //!
+//! A link of the active view that is not on the ring is *quiet*, if both ends read version 2 of
+//! the frames. A quiet link leaves out most heartbeats, and its failure detector allows for that.
+//!
 //! Invariant: a link exists while at least one end claims it. Only an end that claims a link
 //! suspects the other end. Pure logic.
 
@@ -15,15 +18,19 @@ use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::MemberTable;
+use super::pace::{LinkPace, quiet_time};
 use super::phi::PhiDetector;
+use super::probe::RingProbe;
 use crate::gossip::config::GossipConfig;
 
 /// A node asks random members until its active view has this size.
 const VIEW_MIN: usize = 4;
 /// Above this size, a node disconnects a random member of its active view.
 const VIEW_MAX: usize = 6;
-/// Unanswered pings, one in each tick, after which a suspected neighbour is doubted.
-const PINGS_MAX: u8 = 4;
+/// A neighbour whose heartbeat is late gets a ping in each tick. A doubt needs this many
+/// unanswered pings, and this many ticks of suspicion.
+pub(super) const PINGS_MIN: u8 = 4;
+const SUSPECTED_TICKS_MIN: u8 = 3;
 /// Links that other nodes can make this node keep.
 const LINKS_MAX: usize = 256;
 
@@ -54,11 +61,48 @@ impl LinkClaim {
 pub(super) struct OverlayLink {
     pub(super) addr: SocketAddr,
     pub(super) claim: LinkClaim,
-    is_claimed_by_peer: bool,
+    peer_claim: LinkClaim,
+    /// Whether the neighbour's last heartbeat had the mark of version 2.
+    pub(super) reads_version_2: bool,
     /// Whether the neighbour's last heartbeat showed a different member table.
     pub(super) differs: bool,
+    /// The checksum in that heartbeat.
+    pub(super) checksum: [u8; 4],
+    pub(super) pace: LinkPace,
+    /// Whether the link was quiet at the last tick.
+    was_quiet: bool,
     detector: PhiDetector,
     pings: u8,
+    suspected_ticks: u8,
+}
+
+impl OverlayLink {
+    pub(super) fn is_quiet(&self) -> bool {
+        let view_only = LinkClaim {
+            is_ring: false,
+            view: ViewState::Active,
+        };
+        self.reads_version_2 && self.claim == view_only && self.peer_claim == view_only
+    }
+
+    /// Returns whether the neighbour's member table is worth a comparison.
+    pub(super) fn differs_from(&self, checksum: [u8; 4]) -> bool {
+        // A quiet neighbour does not tell again when the local table has caught up.
+        self.differs && !(self.is_quiet() && self.checksum == checksum)
+    }
+
+    /// Takes a heartbeat or a pong as a sign of life.
+    fn hear(&mut self, now: Duration) {
+        if !self.was_quiet && !self.is_quiet() {
+            self.detector.hear(now);
+        }
+        self.excuse(now);
+    }
+
+    fn excuse(&mut self, now: Duration) {
+        self.detector.excuse(now);
+        (self.pings, self.suspected_ticks) = (0, 0);
+    }
 }
 
 /// What the failure detectors ask for.
@@ -72,6 +116,10 @@ pub(super) struct OverlayVerdicts {
 pub(super) struct NeighborOverlay {
     interval: Duration,
     phi_threshold: f64,
+    /// A quiet link repeats a heartbeat after this time.
+    pub(super) quiet_pause: Duration,
+    /// Forwards and backwards on the ring.
+    probes: [RingProbe; 2],
     pub(super) links: BTreeMap<u64, OverlayLink>,
     /// Whether the set of links has changed since the router last saw it.
     pub(super) is_changed: bool,
@@ -82,6 +130,9 @@ impl NeighborOverlay {
         Self {
             interval: config.heartbeat,
             phi_threshold: config.phi_threshold,
+            // The extra half lets the beacon of an idle tree come first.
+            quiet_pause: quiet_time(config.heartbeat) + config.heartbeat / 2,
+            probes: Default::default(),
             links: BTreeMap::new(),
             is_changed: false,
         }
@@ -92,10 +143,15 @@ impl NeighborOverlay {
         self.links.entry(key).or_insert_with(|| OverlayLink {
             addr,
             claim: LinkClaim::default(),
-            is_claimed_by_peer: false,
+            peer_claim: LinkClaim::default(),
+            reads_version_2: false,
             differs: false,
+            checksum: [0; 4],
+            pace: LinkPace::default(),
+            was_quiet: false,
             detector: PhiDetector::new(self.interval, now),
             pings: 0,
+            suspected_ticks: 0,
         })
     }
 
@@ -111,11 +167,7 @@ impl NeighborOverlay {
     /// Claims the ring neighbours, and fills the active view.
     pub(super) fn refresh(&mut self, table: &MemberTable, rng: &mut Rng, now: Duration) {
         let own = table.own_key();
-        let others = |from| {
-            let ring = table.ring_after(from);
-            let ring = ring.filter(move |(key, record)| *key != own && !record.is_doubted);
-            ring.map(|(key, record)| (key, record.identity.addr))
-        };
+        let others = |from| others_after(table, from);
         for link in self.links.values_mut() {
             link.claim.is_ring = false;
         }
@@ -144,8 +196,8 @@ impl NeighborOverlay {
             return None;
         }
         let link = self.link(key, addr, now);
-        link.detector.hear(now);
-        (link.pings, link.is_claimed_by_peer) = (0, claim.is_claimed());
+        link.hear(now);
+        link.peer_claim = claim;
         match (claim.view, link.claim.view) {
             (ViewState::Outside, _) => return None,
             (ViewState::Active, ViewState::Outside) => return Some(addr),
@@ -169,40 +221,62 @@ impl NeighborOverlay {
     }
 
     pub(super) fn hear_pong(&mut self, key: u64, now: Duration) {
+        for probe in &mut self.probes {
+            probe.hear_pong(key);
+        }
         if let Some(link) = self.links.get_mut(&key) {
-            link.detector.hear(now);
+            link.hear(now);
             // A live neighbour without heartbeats may know another process under this node's name.
-            (link.pings, link.differs) = (0, true);
+            link.differs = true;
         }
     }
 
     /// Forgets all silences, after this node itself was paused.
     pub(super) fn excuse_all(&mut self, now: Duration) {
         for link in self.links.values_mut() {
-            link.detector.excuse(now);
-            link.pings = 0;
+            link.excuse(now);
         }
     }
 
-    /// Drops unclaimed and dead links, and says which neighbours to ping or to doubt.
-    pub(super) fn check(&mut self, now: Duration) -> OverlayVerdicts {
+    /// Drops unclaimed and dead links, and says which members to ping or to doubt.
+    pub(super) fn check(&mut self, table: &MemberTable, now: Duration) -> OverlayVerdicts {
         let (mut verdicts, count) = (OverlayVerdicts::default(), self.links.len());
         self.links.retain(|key, link| {
-            let is_suspected = link.detector.phi(now) > self.phi_threshold;
-            if !link.claim.is_claimed() {
-                return link.is_claimed_by_peer && !is_suspected;
+            let is_quiet = link.is_quiet();
+            if std::mem::replace(&mut link.was_quiet, is_quiet) && !is_quiet {
+                link.excuse(now);
             }
-            if is_suspected && link.pings == PINGS_MAX {
+            let judged_at = now.saturating_sub(self.quiet_pause * u32::from(is_quiet));
+            let is_suspected = link.detector.phi(judged_at) > self.phi_threshold;
+            if !link.claim.is_claimed() {
+                return link.peer_claim.is_claimed() && !is_suspected;
+            }
+            if link.suspected_ticks >= SUSPECTED_TICKS_MIN && link.pings >= PINGS_MIN {
                 verdicts.doubt.push(*key);
                 return false;
             }
-            if is_suspected {
-                link.pings += 1;
+            link.suspected_ticks += u8::from(is_suspected);
+            if is_suspected || link.detector.is_late(judged_at) {
+                link.pings = link.pings.saturating_add(1);
                 verdicts.ping.push(link.addr);
             }
             true
         });
         self.is_changed |= self.links.len() != count;
+        let unanswered = |key| self.links.get(&key).map_or(0, |link| link.pings);
+        let ring = || others_after(table, table.own_key());
+        self.probes[0].check(ring(), unanswered, &mut verdicts);
+        self.probes[1].check(ring().rev(), unanswered, &mut verdicts);
         verdicts
     }
+}
+
+/// Returns the undoubted other members in ring order, starting after the key `from`.
+fn others_after(
+    table: &MemberTable,
+    from: u64,
+) -> impl DoubleEndedIterator<Item = (u64, SocketAddr)> {
+    let ring = table.ring_after(from);
+    let ring = ring.filter(|(key, record)| *key != table.own_key() && !record.is_doubted);
+    ring.map(|(key, record)| (key, record.identity.addr))
 }

@@ -10,6 +10,8 @@ const SAMPLE_WEIGHT: f64 = 1.0 / 32.0;
 /// The smallest deviation, in heartbeat intervals. A regular history must not make a single lost
 /// heartbeat look like a failure.
 const DEVIATION_MIN: f64 = 0.3;
+/// A heartbeat is late after this many intervals beyond the mean pause.
+const LATE: f64 = 0.5;
 /// Longer pauses are outages, which say nothing about a healthy link.
 const SAMPLE_MAX: f64 = 4.0;
 
@@ -43,6 +45,11 @@ impl PhiDetector {
     /// Forgets the current silence.
     pub(super) fn excuse(&mut self, now: Duration) {
         self.last = now;
+    }
+
+    /// Returns whether a heartbeat is missing, which does not yet suggest a failure.
+    pub(super) fn is_late(&self, now: Duration) -> bool {
+        self.silence(now) > self.mean + LATE
     }
 
     pub(super) fn phi(&self, now: Duration) -> f64 {

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::gossip::protocol::frame::{FrameCodec, GOSSIP_FRAME_VERSION};
-use crate::gossip::protocol::{GossipProtocol, MemberIdentity, ProtocolSetup};
+use crate::gossip::protocol::{AwaitedAnswers, GossipProtocol, MemberIdentity, ProtocolSetup};
+use crate::gossip::transport::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
 
-fn protocol(port: u16) -> GossipProtocol {
+fn protocol(port: u16, frame_bytes_max: usize) -> GossipProtocol {
     let mut config = Config::lan();
     config.flood_members_max = 0;
     GossipProtocol::new(ProtocolSetup {
@@ -17,12 +18,13 @@ fn protocol(port: u16) -> GossipProtocol {
         config,
         state: [("key".to_owned(), "value".to_owned())].into(),
         random_seed: 1,
+        frame_bytes_max,
     })
 }
 
 #[test]
 fn a_million_random_frames_change_nothing_but_two_counters() {
-    let (mut node, from) = (protocol(1), ([10, 0, 0, 2], 2).into());
+    let (mut node, from) = (protocol(1, FRAME_BYTES_MAX), ([10, 0, 0, 2], 2).into());
     let (before, mut rng) = (format!("{node:?}"), fastrand::Rng::with_seed(1));
     let mut noise = vec![0; 1 << 21];
     rng.fill(&mut noise);
@@ -37,16 +39,32 @@ fn a_million_random_frames_change_nothing_but_two_counters() {
 /// A correct checksum takes the damage past the framing, into the protocol.
 #[test]
 fn damaged_frames_with_a_correct_checksum_cause_no_panic() {
-    let (codec, mut rng) = (FrameCodec::new("", 0), fastrand::Rng::with_seed(2));
+    let (codec, mut rng) = (
+        FrameCodec::new("", 0, FRAME_BYTES_MAX),
+        fastrand::Rng::with_seed(2),
+    );
     let addr = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
     let mut accepted = 0;
-    for _ in 0..60 {
-        let mut nodes = [protocol(0), protocol(1)];
+    for frame_bytes_max in [FRAME_BYTES_MIN, FRAME_BYTES_MAX].repeat(30) {
+        let mut nodes = [0, 1].map(|port| protocol(port, frame_bytes_max));
         nodes[1].join(addr(0));
         for step in 0..40 {
             let (now, from) = (SECOND * step / 4, usize::from(step % 2 == 0));
             let _ = nodes[from].set_state("step", Some(&step.to_string()), now);
-            let _ = nodes[from].broadcast("tag", &bytes::Bytes::new(), step == 9, now);
+            let (awaited, bytes) = match step {
+                9 => (AwaitedAnswers::Replies(SECOND), 600),
+                _ => (AwaitedAnswers::Nothing, 0),
+            };
+            let _ = nodes[from].broadcast("tag", &vec![0; bytes].into(), awaited, now);
+            while let Some(event) = nodes[from].events.pop(None) {
+                if let Event::Message(message) = event
+                    && let Some(address) = message.reply_to
+                {
+                    nodes[from]
+                        .reply(address, ("tag", message.body), now)
+                        .unwrap();
+                }
+            }
             nodes[from].tick(now);
             for (_, frame) in nodes[from].take_frames(now).into_iter().take(4) {
                 let (node, from) = (&mut nodes[1 - from], addr(from.try_into().unwrap()));
@@ -70,7 +88,14 @@ fn damaged_frames_with_a_correct_checksum_cause_no_panic() {
 async fn newer_frames_and_other_groups_are_skipped_and_counted() {
     let network = network(3);
     let nodes = group(&network, 2, Config::lan()).await;
-    let newer = FrameCodec::new("", 0).seal(vec![0, 0, 0, 0, GOSSIP_FRAME_VERSION + 1, 42]);
+    let newer = FrameCodec::new("", 0, FRAME_BYTES_MAX).seal(vec![
+        0,
+        0,
+        0,
+        0,
+        GOSSIP_FRAME_VERSION + 1,
+        42,
+    ]);
     network.transport().send(nodes[0].addr(), newer);
     let stranger = builder(&network, "stranger").group("other");
     let stranger = stranger.seeds([nodes[0].addr()]).start().await.unwrap();

@@ -60,8 +60,8 @@ async fn input_is_taken_up_to_its_limit_and_refused_beyond() {
     assert!(too_large(
         builder(&network, &text(257)).start().await.map(drop)
     ));
-    node.state().set(&text(200), &text(4096)).await.unwrap();
-    assert!(too_large(node.state().set(&text(201), "").await));
+    node.state().set(&text(256), &text(4096)).await.unwrap();
+    assert!(too_large(node.state().set(&text(257), "").await));
     assert!(too_large(node.state().set("key", &text(4097)).await));
     assert!(matches!(
         node.state().set("", "").await,
@@ -99,6 +99,18 @@ async fn each_preset_reports_a_dead_member_in_its_documented_time() {
         until("all notice", || nodes.iter().all(|n| alive(n) == 7)).await;
         let elapsed = killed.elapsed();
         assert!(seconds.contains(&elapsed.as_secs()), "{elapsed:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neighbours_on_the_ring_that_die_together_are_reported_as_fast_as_one() {
+    let mut nodes = group(&network(11), 40, Config::lan()).await;
+    sleep(20 * SECOND).await;
+    nodes.sort_by_key(|node| hash::hash_bytes(node.name().as_bytes()));
+    nodes.truncate(28);
+    sleep(7 * SECOND + SECOND / 2).await;
+    for node in &nodes {
+        assert_eq!((alive(node), story(node).len()), (28, 12));
     }
 }
 
@@ -151,6 +163,7 @@ fn a_node_that_was_paused_doubts_no_one() {
             config: Config::lan(),
             state: [].into(),
             random_seed: port.into(),
+            frame_bytes_max: transport::FRAME_BYTES_MAX,
         })
     };
     let mut nodes = [start("steady", 0), start("paused", 1)];
@@ -171,7 +184,8 @@ fn a_node_that_was_paused_doubts_no_one() {
             }
         }
     }
-    let [steady, paused] = nodes.map(|mut n| Vec::from_iter(std::iter::from_fn(|| n.events.pop())));
+    let [steady, paused] =
+        nodes.map(|mut n| Vec::from_iter(std::iter::from_fn(|| n.events.pop(None))));
     assert!(
         matches!(
             steady[..],

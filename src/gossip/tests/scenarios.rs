@@ -42,6 +42,51 @@ fn the_survivors_notice_a_mass_failure_within_ten_seconds() {
     assert!(report.failure_ms.max < 10_000, "{report}");
 }
 
+fn check_tree_after_mass_failure(nodes: usize) {
+    let report = run(|scenario| {
+        (scenario.nodes, scenario.kill, scenario.duration) = (nodes, 0.3, 9 * SECOND);
+        scenario.config.flood_members_max = 16;
+    });
+    assert!(report.message_ms.max < 2_000, "{report}");
+    assert!(report.failure_ms.max < 8_500, "{report}");
+    assert!(report.redundancy < 0.2, "{report}");
+}
+
+#[test]
+fn a_broadcast_crosses_a_broken_tree_within_two_seconds() {
+    check_tree_after_mass_failure(80);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_broadcast_crosses_a_broken_tree_of_three_hundred_nodes_within_two_seconds() {
+    check_tree_after_mass_failure(300);
+}
+
+/// With a heartbeat on every link, a node would send 225 bytes, and 300 in a tree.
+#[test]
+fn an_idle_node_sends_little_more_than_two_heartbeats_a_second() {
+    for (flood_members_max, bytes_max) in [(200, 90.0), (0, 125.0)] {
+        let report = run(|scenario| {
+            (scenario.rate, scenario.duration) = (0.0, 60 * SECOND);
+            scenario.config.flood_members_max = flood_members_max;
+        });
+        assert!(report.bytes_per_second < bytes_max, "{report}");
+    }
+}
+
+#[test]
+fn an_update_after_a_quiet_time_is_as_fast_as_any() {
+    for (flood_members_max, ms_max) in [(200, 250), (0, 500)] {
+        let report = run(|scenario| {
+            (scenario.rate, scenario.duration) = (0.025, 90 * SECOND);
+            scenario.config.flood_members_max = flood_members_max;
+        });
+        assert_eq!(report.update_ms.count, 2);
+        assert!(report.update_ms.max <= ms_max, "{report}");
+    }
+}
+
 #[test]
 fn a_tree_sends_few_surplus_payloads_under_churn() {
     let report = run(|scenario| (scenario.churn, scenario.config.flood_members_max) = (0.2, 16));

@@ -140,10 +140,53 @@ async fn random_bytes_on_the_port_reach_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_on_all_interfaces_needs_an_address_to_advertise() {
+async fn joined_reports_a_wrong_secret_over_each_protocol() {
+    use SocketProtocols::{Both, Quic, Tcp};
+    let mut config = Config::lan();
+    config.join_timeout = 120 * SECOND;
+    for (theirs, ours) in [(Quic, Both), (Tcp, Both), (Both, Quic), (Both, Tcp)] {
+        let seed = Node::builder().protocols(theirs).secret("right");
+        let seed = seed.start().await.unwrap();
+        let wrong = || {
+            Node::builder()
+                .config(config)
+                .protocols(ours)
+                .secret("wrong")
+        };
+        let seeded = wrong().seeds([seed.addr()]).start().await.unwrap();
+        let unseeded = wrong().start().await.unwrap();
+        unseeded.join(seed.addr());
+        for node in [seeded, unseeded] {
+            let result = node.joined().await;
+            let is_named = matches!(result, Err(Error::WrongSecret(addr)) if addr == seed.addr());
+            assert!(is_named, "{theirs:?}, {ours:?}: {result:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_node_on_all_interfaces_finds_an_address_at_which_it_is_reached() {
+    let mut config = Config::lan();
+    config.join_timeout = 120 * SECOND;
+    let secret = fastrand::Rng::with_seed(std::process::id().into())
+        .u128(..)
+        .to_le_bytes();
+    let builder = || Node::builder().config(config).secret(secret);
+    let seed = builder().start().await.unwrap();
+    let node = builder().listen("0.0.0.0:0").seeds([seed.addr()]);
+    let node = node.start().await.unwrap();
+    assert!(!node.addr().ip().is_unspecified());
+    let last = builder().seeds([node.addr()]).start().await.unwrap();
+    last.joined().await.unwrap();
+    assert_eq!(last.member(node.name()).unwrap().addr, node.addr());
+}
+
+#[tokio::test]
+async fn an_advertised_address_is_used_unless_it_is_a_wildcard() {
     let network = network(2);
     let builder = || Node::builder().transport(network.transport_at(([0; 4], 7).into()).unwrap());
-    assert!(matches!(builder().start().await, Err(Error::Settings(_))));
+    let wildcard = builder().advertise(([0; 4], 7).into()).start().await;
+    assert!(matches!(wildcard, Err(Error::Settings(_))));
     let node = builder().advertise(([10, 1, 1, 1], 0).into()).start().await;
     assert_eq!(node.unwrap().name(), "10.1.1.1:7");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-use super::{FRAME_BYTES_MAX, GossipTransport};
+use super::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, GossipTransport};
 use crate::gossip::{GossipConfig, GossipEvent, GossipNode};
 
 /// Ends a step that hangs.
@@ -21,8 +21,14 @@ const BURST: u8 = 200;
 /// Panics with the name of the first step that fails.
 pub async fn check<T: GossipTransport>(mut open: impl AsyncFnMut(Option<SocketAddr>) -> T) {
     let (mut a, mut b) = (open(None).await, open(None).await);
+    let largest = a.frame_bytes_max().min(FRAME_BYTES_MAX);
+    assert!(
+        largest >= FRAME_BYTES_MIN,
+        "not true: the largest frame has at least {FRAME_BYTES_MIN} bytes"
+    );
     step("frames of all sizes arrive in both directions", async {
-        for size in [1, 1_100, 1_500, 20_000, FRAME_BYTES_MAX] {
+        let sizes = [1, 1_100, 1_500, 20_000].into_iter();
+        for size in sizes.filter(|size| *size < largest).chain([largest]) {
             carry(&mut a, &mut b, size).await;
             carry(&mut b, &mut a, size).await;
         }

@@ -12,15 +12,15 @@ use noq::{AckFrequencyConfig, Connection, Endpoint, EndpointConfig, TransportCon
 use noq_proto::RandomConnectionIdGenerator;
 use ring::hmac;
 use tokio::sync::mpsc;
-use tokio_rustls::rustls::{ClientConfig, ServerConfig};
+use tokio_rustls::rustls::{AlertDescription, ClientConfig, ServerConfig};
 
 use super::FRAME_BYTES_MAX;
 use super::pool::{ConnectionPool, IDLE_MAX};
 
 /// Large frames in flight on one connection.
 const STREAMS_MAX: u16 = 32;
-/// Acknowledgements wait this long for a frame to travel with. Alone, they would nearly double the
-/// traffic of an idle node.
+/// The delay of acknowledgements that a node asks for. noq grants at most one round trip, or 25 ms
+/// if that is longer.
 const ACK_DELAY: Duration = Duration::from_millis(1_100);
 
 /// Creates an endpoint that dials and accepts on one socket.
@@ -64,6 +64,13 @@ pub(super) async fn dial(endpoint: &Endpoint, to: SocketAddr) -> io::Result<Conn
     // The raw public key identifies the peer, so the name does not matter.
     let connecting = endpoint.connect(to, "gossip").map_err(io::Error::other)?;
     Ok(connecting.await?)
+}
+
+/// Returns whether [`dial`] failed because the other end has another key.
+pub(super) fn is_wrong_key(error: &io::Error) -> bool {
+    let denied = noq::TransportErrorCode::crypto(AlertDescription::AccessDenied.into());
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(noq::ConnectionError::TransportError(error)) if error.code == denied)
 }
 
 /// Carries frames in both directions until the connection ends.

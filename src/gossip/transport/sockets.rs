@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::{BoxFuture, select_ok};
+use futures::{FutureExt, TryFutureExt};
 use ring::hmac;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -28,6 +28,8 @@ use super::{GossipTransport, quic, tcp};
 const ALPN_GOSSIP: &[u8] = b"cellfs/gossip/1";
 /// Received frames that wait for the node.
 const INBOX_FRAMES_MAX: usize = 256;
+/// Refusals that wait for the node. Further refusals are dropped, and recur at the next dial.
+const REFUSALS_MAX: usize = 64;
 /// Incoming handshakes at once, for each protocol.
 const HANDSHAKES_MAX: usize = 256;
 /// QUIC has this long before TCP is tried too.
@@ -74,6 +76,7 @@ impl TransportTasks {
 pub struct SocketTransport {
     pool: Arc<ConnectionPool>,
     inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
+    refusals: (mpsc::Sender<SocketAddr>, mpsc::Receiver<SocketAddr>),
     endpoint: Option<noq::Endpoint>,
     tcp_client: Option<Arc<ClientConfig>>,
     is_closed: watch::Sender<bool>,
@@ -102,6 +105,7 @@ impl SocketTransport {
         let transport = Self {
             pool: Arc::new(ConnectionPool::new(local, deliveries)),
             inbox,
+            refusals: mpsc::channel(REFUSALS_MAX),
             endpoint: endpoint.transpose()?,
             tcp_client: listener.is_some().then(|| Arc::new(client)),
             is_closed: watch::Sender::new(false),
@@ -160,7 +164,17 @@ impl GossipTransport for SocketTransport {
         let Some(queue) = self.pool.send(to, frame) else {
             return;
         };
-        let (pool, dials) = (self.pool.clone(), self.dials(to));
+        // Each attempt reports for itself, because the other protocol may never get an answer.
+        let report = |dial: BoxFuture<'static, _>| {
+            let refusals = self.refusals.0.clone();
+            dial.inspect_err(move |error| {
+                if quic::is_wrong_key(error) || tcp::is_wrong_key(error) {
+                    let _dropped_if_full = refusals.try_send(to);
+                }
+            })
+        };
+        let dials: Vec<_> = self.dials(to).into_iter().map(report).collect();
+        let pool = self.pool.clone();
         self.tasks().spawn(async move {
             let dial = select_ok(dials).map(|result| result.map(|(first, _)| first));
             let dialled = timeout(HANDSHAKE_TIMEOUT, dial).await;
@@ -174,6 +188,13 @@ impl GossipTransport for SocketTransport {
 
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SocketAddr, Bytes)>> {
         self.inbox.poll_recv(cx)
+    }
+
+    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<SocketAddr> {
+        match self.refusals.1.poll_recv(cx) {
+            Poll::Ready(Some(addr)) => Poll::Ready(addr),
+            _ => Poll::Pending,
+        }
     }
 
     fn close(mut self: Box<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {

@@ -13,7 +13,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ClientConfig, ServerConfig};
+use tokio_rustls::rustls::{self, CertificateError, ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::pool::{ConnectionPool, IDLE_MAX};
@@ -49,6 +49,12 @@ pub(super) async fn dial(
     stream.write_u16(local.port()).await?;
     stream.flush().await?;
     Ok(stream.into())
+}
+
+/// Returns whether [`dial`] failed because the other end has another key.
+pub(super) fn is_wrong_key(error: &io::Error) -> bool {
+    let denied = rustls::Error::from(CertificateError::ApplicationVerificationFailure);
+    error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&denied)
 }
 
 /// Completes the handshake, and returns the address that the dialler listens on.

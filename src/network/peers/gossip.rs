@@ -23,8 +23,8 @@ use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::gossip::state::KeyChange;
 
-/// Longest key of a state.
-pub const STATE_KEY_BYTES_MAX: usize = 256;
+/// Longest key of a state: 256 bytes after a short prefix. Only the owner of a key checks this.
+pub const STATE_KEY_BYTES_MAX: usize = 256 + 8;
 /// Longest value of a state.
 pub const STATE_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of keys per node.

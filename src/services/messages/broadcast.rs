@@ -12,11 +12,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::commands::{CellMessage, MessageCursor, MessagePage, SendCommand, SendReport};
 use super::inbox::PeerBroadcast;
-use super::{FLOODED_MESSAGE, MessageService, current_members};
+use super::{FLOODED_MESSAGE, MessageService, check_message, current_members};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::gossip::limits;
 use crate::network::peers::MemberState;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -72,7 +71,7 @@ impl MessageService {
         let (peers, state) = (self.members.require_peers()?, &self.state);
         let body = BASE64.decode(request.body.as_bytes());
         let (tag, body) = (request.tag, body.map_err(CommandError::usage)?);
-        limits::check_message(&tag, body.len()).map_err(CommandError::usage)?;
+        check_message(&tag, body.len()).map_err(CommandError::usage)?;
         let mut others = current_members(peers);
         others.retain(|member| member.node != peers.node());
         let hint = "`cellfs node list` lists the members and their state";
@@ -132,7 +131,7 @@ impl MessageService {
         let absent = || CommandError::new(CommandExitCode::Unreachable, "the node is not running");
         let peers = self.members.peers().filter(|_| !self.stop.is_cancelled());
         let generation = peers.map(|_| self.state.run).ok_or_else(absent)?;
-        limits::check_message(tag.unwrap_or("any"), 0).map_err(CommandError::usage)?;
+        check_message(tag.unwrap_or("any"), 0).map_err(CommandError::usage)?;
         let place = self.state.receivers.try_acquire();
         let mut inbox = self.state.inbox.subscribe();
         let position = match since {

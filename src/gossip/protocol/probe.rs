@@ -1,0 +1,72 @@
+//! Pings the members behind a silent ring neighbour.
+//!
+//! Only its two ring neighbours watch a member closely. If several adjacent members die at once,
+//! the inner members have no live watcher, and would be found one after the other. The probe finds
+//! them together with the outer member.
+//!
+//! Invariant: a probe doubts members only when the ring neighbour itself is doubted. Pure logic.
+
+use std::net::SocketAddr;
+
+use super::overlay::{OverlayVerdicts, PINGS_MIN};
+
+/// The members that a probe covers after each unanswered ping of the ring neighbour. One lost
+/// heartbeat starts no probe, because each probed member can cost a handshake.
+const WIDTHS: [usize; 5] = [0, 0, 2, 6, 14];
+
+#[derive(Debug)]
+struct ProbedMember {
+    key: u64,
+    addr: SocketAddr,
+    /// The unanswered pings, or `None` after an answer.
+    pings: Option<u8>,
+}
+
+/// The probe in one direction of the ring.
+#[derive(Debug, Default)]
+pub(super) struct RingProbe {
+    neighbor: Option<u64>,
+    members: Vec<ProbedMember>,
+}
+
+impl RingProbe {
+    /// Runs one tick. `ring` lists the undoubted other members, beginning with the ring neighbour.
+    /// `unanswered` returns the unanswered pings of a neighbour.
+    pub(super) fn check(
+        &mut self,
+        mut ring: impl Iterator<Item = (u64, SocketAddr)>,
+        unanswered: impl Fn(u64) -> u8,
+        verdicts: &mut OverlayVerdicts,
+    ) {
+        let neighbor = ring.next().map(|(key, _)| key);
+        if std::mem::replace(&mut self.neighbor, neighbor) != neighbor {
+            self.members.clear();
+        }
+        if neighbor.is_some_and(|key| verdicts.doubt.contains(&key)) {
+            let silent = self.members.drain(..);
+            let silent = silent.filter(|member| member.pings >= Some(PINGS_MIN));
+            return verdicts.doubt.extend(silent.map(|member| member.key));
+        }
+        let pings = usize::from(neighbor.map_or(0, unanswered));
+        let width = WIDTHS[pings.min(WIDTHS.len() - 1)];
+        self.members.truncate(width);
+        // A member that answers watches the members behind it.
+        if self.members.iter().all(|member| member.pings.is_some()) {
+            let further = ring.take(width).skip(self.members.len());
+            let pings = Some(0);
+            (self.members).extend(further.map(|(key, addr)| ProbedMember { key, addr, pings }));
+        }
+        for member in &mut self.members {
+            if let Some(pings) = &mut member.pings {
+                *pings = pings.saturating_add(1);
+                verdicts.ping.push(member.addr);
+            }
+        }
+    }
+
+    pub(super) fn hear_pong(&mut self, key: u64) {
+        for member in self.members.iter_mut().filter(|member| member.key == key) {
+            member.pings = None;
+        }
+    }
+}
