@@ -61,7 +61,7 @@ impl JoinProgress {
         let is_decided = match target {
             Some(addr) if protocol.has_joined_through(addr) => return Some(Ok(())),
             Some(addr) => self.refused.contains(&addr),
-            None => (protocol.has_joined && protocol.has_peers()) || self.is_exhausted(),
+            None => (protocol.has_read_table && protocol.has_peers()) || self.is_exhausted(),
         };
         is_decided.then(|| self.final_result(target, protocol))
     }
@@ -73,6 +73,9 @@ impl JoinProgress {
         protocol: &GossipProtocol,
     ) -> Result<(), GossipError> {
         if let Some(addr) = target {
+            if self.has_target_answered && protocol.has_peers() {
+                return Ok(());
+            }
             return Err(match self.refused.contains(&addr) {
                 true => GossipError::WrongSecret(addr),
                 false => GossipError::NoAnswer(vec![addr]),

@@ -96,14 +96,17 @@ impl GossipNode {
             // While the target is silent, new members are none of its doing.
             if has_news && (target.is_none() || state.joining.has_target_answered) {
                 heard_at = shared.now();
-            } else if left <= config.heartbeat {
+                continue;
+            }
+            if left <= config.heartbeat {
                 break state.joining.final_result(target, &state.protocol);
             }
-            // The driver repeats only the seeds.
-            if let Some(addr) = target {
-                state.protocol.join(addr);
-                shared.has_work.notify_one();
+            // A frame may have been lost.
+            match target {
+                Some(addr) => state.protocol.join(addr),
+                None => state.protocol.wants_seeds = true,
             }
+            shared.has_work.notify_one();
         };
         let is_reported = |addr: &mut SocketAddr| Some(*addr) == target;
         shared.lock().joining.target.take_if(is_reported);

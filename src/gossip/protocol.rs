@@ -99,8 +99,10 @@ pub(crate) struct GossipProtocol {
     /// Remaining passes through a seed's table. A pass without news ends the joining.
     join_passes: u8,
     has_join_news: bool,
-    /// Whether this node has read a whole member table.
+    /// Whether a node has answered this node's joining.
     pub(crate) has_joined: bool,
+    /// Whether this node has read a member table to the end.
+    pub(crate) has_read_table: bool,
     /// The address of the node whose table this node last read to the end.
     pub(crate) table_source: Option<SocketAddr>,
     /// How often a member has joined or come back.
@@ -157,6 +159,7 @@ impl GossipProtocol {
             join_passes: 0,
             has_join_news: false,
             has_joined: false,
+            has_read_table: false,
             table_source: None,
             met_members: 0,
             wants_seeds: false,

@@ -21,6 +21,9 @@ use super::state::{KeyChange, StateDelta, VersionedState};
 pub(crate) const DIGEST_ENTRIES_MAX: usize = 256;
 /// Deltas fill a message up to this size.
 pub(crate) const DELTAS_BYTES_MAX: usize = 52 << 10;
+/// A full pass leaves out this last key. Its final batch then says to resume here, which tells it
+/// from the batches outside the pass.
+pub(crate) const PASS_END: u64 = u64::MAX;
 const BUCKET_BITS: u32 = 6;
 const BUCKETS: usize = 1 << BUCKET_BITS;
 /// An upper bound for the encoded key, generation and flags of a delta.
@@ -265,7 +268,7 @@ impl<I: RecordIdentity> StateTable<I> {
 
     /// Returns the digest that starts or continues a pass through all keys.
     pub(crate) fn full_pass(&self, from: u64) -> PartialDigest {
-        self.digest([from..=u64::MAX].into_iter(), true)
+        self.digest([from..=PASS_END - 1].into_iter(), true)
     }
 
     fn digest(

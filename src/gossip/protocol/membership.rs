@@ -19,7 +19,7 @@ use crate::gossip::limits;
 use crate::gossip::router::BroadcastId;
 use crate::gossip::state::KeyChange;
 use crate::gossip::status::GossipHealth;
-use crate::gossip::table::{DeltaBatch, DeltaEffect, MemberDelta, MemberRecord};
+use crate::gossip::table::{DeltaBatch, DeltaEffect, MemberDelta, MemberRecord, PASS_END};
 
 /// The key under which a leaving member writes its reason. Applications cannot use the empty key.
 const LEAVE_KEY: &str = "";
@@ -94,8 +94,12 @@ impl GossipProtocol {
 
     /// Continues a pass through the sender's table, after a batch has ended.
     pub(super) fn continue_pass(&mut self, sender: FrameSender, mut resume_at: Option<u64>) {
+        if resume_at.take_if(|key| *key == PASS_END).is_some() {
+            (self.has_read_table, self.table_source) = (true, Some(sender.1));
+        }
+        // Any other batch counts as an end too, which restarts a pass that has lost a frame.
         if resume_at.is_none() && self.join_passes > 0 {
-            (self.has_joined, self.table_source) = (true, Some(sender.1));
+            self.has_joined = true;
             self.join_passes -= 1;
             if !std::mem::take(&mut self.has_join_news) {
                 self.join_passes = 0;
