@@ -132,6 +132,7 @@ pub(crate) enum RouterMessage {
 
 #[derive(Debug, Default)]
 struct RouterLink {
+    created: Duration,
     is_child: bool,
     beacon: Option<TreeBeacon>,
     /// When the last status arrived, and the uptime in that status.
@@ -228,7 +229,7 @@ impl BroadcastRouter {
         self.links.retain(|peer, _| neighbors.contains(peer));
         for &peer in neighbors {
             if !self.links.contains_key(&peer) {
-                self.links.entry(peer).or_default();
+                self.links.entry(peer).or_default().created = now;
                 self.send_status(peer, true, now);
             }
         }
@@ -311,8 +312,12 @@ impl BroadcastRouter {
         takes_overdue: bool,
         now: Duration,
     ) {
-        if !self.links.contains_key(&peer) {
+        let Some(link) = self.links.get(&peer) else {
             return;
+        };
+        // A new link announces broadcasts that no push will bring any more.
+        if now < link.created + self.timing.fetch_after {
+            self.hear_overdue(peer, &status.ids, now);
         }
         let mut has_all = status.ids.len() <= IDS_MAX;
         for id in status.ids.iter().take(IDS_MAX) {
@@ -360,7 +365,7 @@ impl BroadcastRouter {
         true
     }
 
-    /// Fetches broadcasts at once that a neighbour had to fetch too.
+    /// Fetches those broadcasts of a neighbour at once that are missing and not yet asked for.
     pub(crate) fn hear_overdue(&mut self, peer: u64, ids: &[BroadcastId], now: Duration) {
         let mut wanted = Vec::new();
         for id in ids.iter().take(IDS_MAX) {

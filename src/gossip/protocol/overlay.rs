@@ -31,6 +31,12 @@ const VIEW_MAX: usize = 6;
 /// unanswered pings, and this many ticks of suspicion.
 pub(super) const PINGS_MIN: u8 = 4;
 const SUSPECTED_TICKS_MIN: u8 = 3;
+/// A heartbeat is late after this many intervals beyond the mean pause.
+const LATE: f64 = 0.5;
+/// A node whose neighbours are all this late replaces its active view.
+const ALL_LATE: f64 = 0.3;
+/// The intervals between two replacements. Overload silences neighbours too, and new links add load.
+const REPLACEMENT_INTERVALS: u32 = 10;
 /// Links that other nodes can make this node keep.
 const LINKS_MAX: usize = 256;
 
@@ -120,6 +126,7 @@ pub(super) struct NeighborOverlay {
     pub(super) quiet_pause: Duration,
     /// Forwards and backwards on the ring.
     probes: [RingProbe; 2],
+    next_replacement: Duration,
     pub(super) links: BTreeMap<u64, OverlayLink>,
     /// Whether the set of links has changed since the router last saw it.
     pub(super) is_changed: bool,
@@ -133,6 +140,7 @@ impl NeighborOverlay {
             // The extra half lets the beacon of an idle tree come first.
             quiet_pause: quiet_time(config.heartbeat) + config.heartbeat / 2,
             probes: Default::default(),
+            next_replacement: Duration::ZERO,
             links: BTreeMap::new(),
             is_changed: false,
         }
@@ -256,18 +264,34 @@ impl NeighborOverlay {
                 return false;
             }
             link.suspected_ticks += u8::from(is_suspected);
-            if is_suspected || link.detector.is_late(judged_at) {
+            if is_suspected || link.detector.lateness(judged_at) > LATE {
                 link.pings = link.pings.saturating_add(1);
                 verdicts.ping.push(link.addr);
             }
             true
         });
         self.is_changed |= self.links.len() != count;
+        self.replace_silent_view(table, now);
         let unanswered = |key| self.links.get(&key).map_or(0, |link| link.pings);
         let ring = || others_after(table, table.own_key());
         self.probes[0].check(ring(), unanswered, &mut verdicts);
         self.probes[1].check(ring().rev(), unanswered, &mut verdicts);
         verdicts
+    }
+
+    /// Makes room for new neighbours if all neighbours are silent. After a mass failure, a node
+    /// without a live neighbour would otherwise get no broadcast until its first doubt.
+    fn replace_silent_view(&mut self, table: &MemberTable, now: Duration) {
+        let is_silent = |link: &OverlayLink| link.detector.lateness(now) > ALL_LATE;
+        let has_strangers = table.undoubted_count() > self.links.len() + 1;
+        let is_isolated = !self.links.is_empty() && self.links.values().all(is_silent);
+        if is_isolated && has_strangers && now >= self.next_replacement {
+            self.next_replacement = now + self.interval * REPLACEMENT_INTERVALS;
+            let claims = self.links.values_mut().map(|link| &mut link.claim);
+            for claim in claims.filter(|claim| claim.view == ViewState::Active) {
+                claim.view = ViewState::Outside;
+            }
+        }
     }
 }
 

@@ -10,8 +10,6 @@ const SAMPLE_WEIGHT: f64 = 1.0 / 32.0;
 /// The smallest deviation, in heartbeat intervals. A regular history must not make a single lost
 /// heartbeat look like a failure.
 const DEVIATION_MIN: f64 = 0.3;
-/// A heartbeat is late after this many intervals beyond the mean pause.
-const LATE: f64 = 0.5;
 /// Longer pauses are outages, which say nothing about a healthy link.
 const SAMPLE_MAX: f64 = 4.0;
 
@@ -47,13 +45,13 @@ impl PhiDetector {
         self.last = now;
     }
 
-    /// Returns whether a heartbeat is missing, which does not yet suggest a failure.
-    pub(super) fn is_late(&self, now: Duration) -> bool {
-        self.silence(now) > self.mean + LATE
+    /// Returns the intervals by which the silence exceeds the mean pause.
+    pub(super) fn lateness(&self, now: Duration) -> f64 {
+        self.silence(now) - self.mean
     }
 
     pub(super) fn phi(&self, now: Duration) -> f64 {
-        let z = (self.silence(now) - self.mean) / self.variance.sqrt().max(DEVIATION_MIN);
+        let z = self.lateness(now) / self.variance.sqrt().max(DEVIATION_MIN);
         // The logistic approximation of the normal distribution (Bowling et al., 2009).
         (z * (1.5976 + 0.070_566 * z * z)).exp().ln_1p() / std::f64::consts::LN_10
     }

@@ -4,7 +4,8 @@
 //! the inner members have no live watcher, and would be found one after the other. The probe finds
 //! them together with the outer member.
 //!
-//! Invariant: a probe doubts members only when the ring neighbour itself is doubted. Pure logic.
+//! Invariant: a probe doubts members only after the silent ring neighbour has lost its place, which
+//! is normally by a doubt. Pure logic.
 
 use std::net::SocketAddr;
 
@@ -27,6 +28,8 @@ struct ProbedMember {
 pub(super) struct RingProbe {
     neighbor: Option<u64>,
     members: Vec<ProbedMember>,
+    /// Members behind an earlier neighbour, each until its answer or its doubt.
+    suspects: Vec<ProbedMember>,
 }
 
 impl RingProbe {
@@ -39,14 +42,14 @@ impl RingProbe {
         verdicts: &mut OverlayVerdicts,
     ) {
         let neighbor = ring.next().map(|(key, _)| key);
-        if std::mem::replace(&mut self.neighbor, neighbor) != neighbor {
-            self.members.clear();
+        // Another node can be the first to doubt the neighbour.
+        let is_replaced = std::mem::replace(&mut self.neighbor, neighbor) != neighbor;
+        if is_replaced || neighbor.is_some_and(|key| verdicts.doubt.contains(&key)) {
+            let silent = self.members.drain(..).filter(|m| m.pings.is_some());
+            self.suspects.extend(silent);
         }
-        if neighbor.is_some_and(|key| verdicts.doubt.contains(&key)) {
-            let silent = self.members.drain(..);
-            let silent = silent.filter(|member| member.pings >= Some(PINGS_MIN));
-            return verdicts.doubt.extend(silent.map(|member| member.key));
-        }
+        let doubted = self.suspects.extract_if(.., |m| m.pings >= Some(PINGS_MIN));
+        verdicts.doubt.extend(doubted.map(|member| member.key));
         let pings = usize::from(neighbor.map_or(0, unanswered));
         let width = WIDTHS[pings.min(WIDTHS.len() - 1)];
         self.members.truncate(width);
@@ -56,7 +59,7 @@ impl RingProbe {
             let pings = Some(0);
             (self.members).extend(further.map(|(key, addr)| ProbedMember { key, addr, pings }));
         }
-        for member in &mut self.members {
+        for member in self.members.iter_mut().chain(&mut self.suspects) {
             if let Some(pings) = &mut member.pings {
                 *pings = pings.saturating_add(1);
                 verdicts.ping.push(member.addr);
@@ -65,6 +68,7 @@ impl RingProbe {
     }
 
     pub(super) fn hear_pong(&mut self, key: u64) {
+        self.suspects.retain(|member| member.key != key);
         for member in self.members.iter_mut().filter(|member| member.key == key) {
             member.pings = None;
         }

@@ -83,6 +83,25 @@ async fn both_sides_of_a_partition_get_all_messages_after_it_heals() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_whose_neighbours_all_die_gets_a_broadcast_within_two_seconds() {
+    let network = network(6);
+    let mut nodes = group(&network, 40, Config::lan()).await;
+    let lonely = builder(&network, "lonely").seeds([nodes[0].addr()]);
+    let lonely = lonely.start().await.unwrap();
+    sleep(20 * SECOND).await;
+    lonely.broadcast_raw("who is near", "").await.unwrap();
+    sleep(SECOND).await;
+    let is_near = |event: &Event| matches!(event, Event::Message(message) if message.hops == 1);
+    nodes.retain(|node| !drain(node).iter().any(is_near));
+    assert_eq!(nodes.len(), 40 - lonely.metrics().neighbors);
+    nodes[0].broadcast_raw("to it", "").await.unwrap();
+    lonely.broadcast_raw("from it", "").await.unwrap();
+    sleep(2 * SECOND).await;
+    assert_eq!(tags(&lonely), ["to it"]);
+    assert_eq!(tags(&nodes[0]), ["from it"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_member_gets_no_message_from_before_its_start() {
     let network = network(2);
     let nodes = group(&network, 3, Config::lan()).await;

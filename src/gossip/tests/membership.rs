@@ -290,18 +290,21 @@ async fn overload(budget: u64, load: u32) -> (Duration, Vec<u32>) {
         })
     };
     let writers: Vec<_> = nodes.into_iter().map(write).collect();
-    let (events, mut staleness) = (observer.events(), Duration::ZERO);
+    let (events, mut staleness) = (observer.events(), None);
     while let Ok(Some(event)) = timeout(5 * SECOND, events.next()).await {
         if let Event::State {
             value: Some(slot), ..
         } = event
             && started.elapsed() > 10 * SECOND
         {
-            staleness =
-                staleness.max(written.lock().unwrap()[slot.parse::<usize>().unwrap()].elapsed());
+            staleness = staleness.max(Some(
+                written.lock().unwrap()[slot.parse::<usize>().unwrap()].elapsed(),
+            ));
         }
     }
     let counts = futures::future::join_all(writers).await.into_iter();
+    // A collapsed network delivers nothing.
+    let staleness = staleness.unwrap_or(Duration::MAX);
     (staleness, counts.map(|result| result.unwrap().0).collect())
 }
 
