@@ -10,7 +10,7 @@ use super::router::FLOOD_MEMBERS_MAX;
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct GossipConfig {
-    /// The time between heartbeats to a watched neighbour, and between comparisons of member tables.
+    /// The time between heartbeats on the ring, and between comparisons of member tables.
     pub heartbeat: Duration,
     /// A neighbour is suspected above this phi. At 8, one suspicion in 10^8 should be wrong.
     pub phi_threshold: f64,

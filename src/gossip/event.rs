@@ -89,7 +89,7 @@ pub enum MemberLiveness {
     Left(String),
 }
 
-/// A broadcast or a reply. Every tag is delivered, whether or not the application has a type for it.
+/// A broadcast or a reply. Every tag is delivered, even if the application has no type for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReceivedMessage {

@@ -1,6 +1,6 @@
 //! What a node knows of its attempts to join, and the result that follows from it.
 //!
-//! The driver records the seeds and the refusals. `GossipNode::joined` reads the result. Pure logic.
+//! The driver records the seeds and the refusals, and `joined` reads the result. Pure logic.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -222,7 +222,7 @@ impl GossipProtocol {
                 match whole.map(|bytes| postcard::from_bytes(&bytes)) {
                     None => {}
                     Some(Err(_) | Ok(GossipMessage::Fragment(_))) => {
-                        self.metrics.malformed_frames += 1
+                        self.metrics.malformed_frames += 1;
                     }
                     Some(Ok(message)) => self.handle(sender, message, false, now),
                 }

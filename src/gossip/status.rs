@@ -1,4 +1,4 @@
-//! The two summaries of a node: where the node is in its life, and how much of the group it reaches.
+//! Two summaries of a node: where the node is in its life, and how much of the group it reaches.
 
 /// Where a node is in its life.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -51,7 +51,7 @@ pub(crate) enum GossipMessage {
     Reminder(BroadcastPayload),
     Ack(BroadcastId),
     // Version 2 begins here.
-    /// Broadcasts that the sender had to fetch. The tree will not bring them to the receiver either.
+    /// Broadcasts that the sender had to fetch. The receiver should not wait for the tree.
     Overdue(Vec<BroadcastId>),
     Reply(ApplicationReply),
     ReplyAck(BroadcastId),

@@ -35,7 +35,7 @@ const SUSPECTED_TICKS_MIN: u8 = 3;
 const LATE: f64 = 0.5;
 /// A node whose neighbours are all this late replaces its active view.
 const ALL_LATE: f64 = 0.3;
-/// The intervals between two replacements. Overload silences neighbours too, and new links add load.
+/// The intervals between two replacements. Overload silences neighbours too, and links add load.
 const REPLACEMENT_INTERVALS: u32 = 10;
 /// Links that other nodes can make this node keep.
 const LINKS_MAX: usize = 256;
