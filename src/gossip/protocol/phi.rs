@@ -45,8 +45,13 @@ impl PhiDetector {
         self.last = now;
     }
 
+    /// Returns the intervals by which the silence exceeds the mean pause.
+    pub(super) fn lateness(&self, now: Duration) -> f64 {
+        self.silence(now) - self.mean
+    }
+
     pub(super) fn phi(&self, now: Duration) -> f64 {
-        let z = (self.silence(now) - self.mean) / self.variance.sqrt().max(DEVIATION_MIN);
+        let z = self.lateness(now) / self.variance.sqrt().max(DEVIATION_MIN);
         // The logistic approximation of the normal distribution (Bowling et al., 2009).
         (z * (1.5976 + 0.070_566 * z * z)).exp().ln_1p() / std::f64::consts::LN_10
     }
