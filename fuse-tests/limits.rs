@@ -101,6 +101,9 @@ fn separated_nodes_that_both_fill_a_volume_lose_nothing() {
         assert_eq!(errno(fs::write(node.at("more"), "x")), Some(Errno::DQUOT));
         assert!(format!("{:?}", node.try_cli(&["status"])).contains("is full"));
     }
+    // This save first empties the file, which leaves the volume full.
+    nodes[0].cli(&["volume", "quota", "1MiB"]);
+    nodes[0].write("n1", "shorter");
     fs::remove_file(nodes[0].at("n2")).expect("deleted");
     nodes[0].write("more", "x");
 }

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use testkit::fresh_noise;
 
-use crate::harness::copies::{copy_on_node, wait_for_copy, where_file};
+use crate::harness::copies::{copy_on_node, wait_for_copy, wait_for_file, where_file};
 use crate::harness::observers::wait_for_health;
 use crate::harness::tree::{chunk_bytes, disk_use};
-use crate::harness::{TestCluster, run};
+use crate::harness::{SOON, TestCluster, run, wait_until};
 
 #[needs::fuse]
 #[test]
@@ -45,6 +45,8 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
     );
     assert!(fs::read(node.at("after")).expect("fetched") == after);
     assert!(!node.try_cli(&["node", "leave"]).status.success());
+    let purge = node.try_cli(&["volume", "purge", "--volume", "cell", "before", "--yes"]);
+    assert!(!purge.status.success() && node.at("before").exists());
     drop(nodes.remove(0).stop());
     node.write("meanwhile", &meanwhile);
     assert_eq!(fs::read_dir(&disk).expect("listed").count(), 0);
@@ -61,4 +63,63 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
     }
     assert!(disk_use(&disk) >= 24 << 20);
     assert_eq!(node.status().content_disk.map(|it| it.missing), Some(false));
+}
+
+#[needs::fuse]
+#[test]
+fn a_new_disk_takes_the_place_of_a_lost_one() {
+    let lab = TestCluster::new();
+    let (first, lost, new) = (lab.first("n1"), lab.dir("lost"), lab.dir("new"));
+    let node = lab
+        .node("n2")
+        .join(&first.invite(1))
+        .args(["--content-dir".as_ref(), lost.as_os_str()])
+        .start();
+    first.write("file", fresh_noise(8 << 20));
+    first.cli(&["sync"]);
+    drop(node.stop());
+    fs::remove_dir_all(lost).expect("removed");
+    let start = || {
+        lab.node("n2")
+            .args(["--content-dir".as_ref(), new.as_os_str()])
+            .start()
+    };
+    let node = start();
+    let warnings = node.status().warnings.concat();
+    let name = warnings
+        .split(' ')
+        .find(|it| it.starts_with("cellfs-") && !it.contains('/'));
+    fs::create_dir(new.join(name.expect("the directory to create"))).expect("created");
+    drop(node.stop());
+    let node = start();
+    wait_for_file(&node, "file", 8 << 20);
+    wait_until(SOON, || disk_use(&new) >= 8 << 20, || node.cli(&["status"]));
+}
+
+#[needs::fuse]
+#[test]
+fn deleting_the_copy_that_filled_the_disk_lets_commits_go_on() {
+    let lab = TestCluster::new();
+    let disk = lab.mount_point("disk");
+    let mount = |options| {
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "-o", options, "none"])
+            .arg(&disk))
+    };
+    let setup = lab
+        .node("n1")
+        .args(["--content-dir".as_ref(), disk.as_os_str()]);
+    mount("ro,size=12m");
+    assert!(setup.clone().spawn().try_ready().is_err());
+    mount("remount,rw");
+    let node = setup.start();
+    assert!(node.log().contains("--content-dir: cannot write to"));
+    assert!(fs::write(node.at("big"), fresh_noise(14 << 20)).is_err());
+    assert!(!node.try_cli(&["sync"]).status.success());
+    fs::remove_file(node.at("big")).expect("deleted");
+    wait_until(
+        SOON,
+        || node.try_cli(&["sync"]).status.success() && disk_use(&disk) < 1 << 20,
+        || node.cli(&["status"]),
+    );
 }

@@ -126,8 +126,8 @@ if wanted ipfs; then
     packaging/setup.sh --for-tests
     machine
     ipfs=$(PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin command -v ipfs)
-    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs"
-    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --block-bytes 1024 --blocks 50000 200000
+    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --blocks 2048
+    benches/bench-ipfs.py "$target/release/cellfs" --ipfs "$ipfs" --block-bytes 1024 --blocks 15000 200000
     benches/bench-sources.py "$target/release/cellfs"
 fi
 

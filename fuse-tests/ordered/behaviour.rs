@@ -138,6 +138,7 @@ fn a_replaced_holder_sets_its_changes_aside() {
     a.signal(Signal::CONT);
     a.wait_for("db/file", "successor");
     assert!(held.write_all_at(b"late", 0).is_err());
+    assert_eq!(rustix::io::pread(&held, &mut [0; 4], 0), Err(Errno::STALE));
     drop(held);
     let listed = || serde_json::from_str::<Value>(&a.cli(&["conflicts", "--json"])).expect("JSON");
     wait_until(

@@ -70,6 +70,7 @@ impl Cid {
         match [*codec, *hash, *len] {
             RAW_SHA256 => file().ok_or("the digest has the wrong length"),
             GIT_SHA1 => git().ok_or("the digest has the wrong length"),
+            [0x70, ..] => Err("the CID names a tree of IPFS blocks; read it with `ipfs cat`"),
             [0x55 | 0x78, ..] => Err("the CID uses another hash function"),
             _ => Err("the CID identifies neither a file nor a git object"),
         }
@@ -190,7 +191,7 @@ mod tests {
         assert_eq!(why(&"b".repeat(1 << 20)), "too long");
         // An IPFS directory CID and a SHA-512 CID.
         let dir = Cid::decode(&[&[1, 0x70, 0x12, 32][..], &[7; 32]].concat());
-        assert!(dir.unwrap_err().contains("neither"));
+        assert!(dir.unwrap_err().contains("ipfs cat"));
         let other = Cid::decode(&[&[1, 0x55, 0x13, 64][..], &[7; 64]].concat());
         assert!(other.unwrap_err().contains("another hash"));
         // CIDv0: base58 without a multibase prefix.

@@ -36,6 +36,9 @@ pub fn is_secret(text: &str) -> bool {
     is_token || is_ticket || text.split(['.', ':']).any(|label| label.len() > 63)
 }
 
+/// The length of a CID with a SHA-256, which is no secret.
+const CID_CHARS: usize = 59;
+
 /// Replaces each word of a message that looks like part of a ticket or token.
 #[must_use]
 pub fn redact(message: &str) -> String {
@@ -44,7 +47,8 @@ pub fn redact(message: &str) -> String {
     for chunk in message.split_inclusive(is_separator) {
         let (word, separator) = chunk.split_at(chunk.find(is_separator).unwrap_or(chunk.len()));
         let body = word.to_ascii_lowercase().replace(TICKET_PREFIX, "");
-        let hide = body.len() >= SECRET_CHARS_MIN && body.chars().all(is_base32);
+        let is_cid = word.len() == CID_CHARS && word.starts_with("baf");
+        let hide = body.len() >= SECRET_CHARS_MIN && body.chars().all(is_base32) && !is_cid;
         out += if hide { "<secret>" } else { word };
         out += separator;
     }

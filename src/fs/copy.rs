@@ -79,7 +79,7 @@ impl VolumeFs {
             if at > 0 || len < size || !is_empty || i.removed {
                 return Ok(None);
             }
-            self.volume.limits().charge(|| size)?;
+            self.volume.limits().charge(to, || size)?;
             let patch = JournalPatch::Open {
                 id: i.id(),
                 base: i.shown.versions.iter().map(|v| v.content).collect(),

@@ -278,7 +278,7 @@ impl VolumeFs {
         if !i.removed {
             self.volume
                 .limits()
-                .charge(|| end.saturating_sub(i.data.len()))?;
+                .charge(ino, || end.saturating_sub(i.data.len()))?;
         }
         if i.passthrough.is_some() {
             // The binding covers every write to a passthrough file.
@@ -400,6 +400,11 @@ impl VolumeFs {
             self.volume.log(table, patches)?;
         }
         let i = table.inode_mut(ino)?;
+        if !removed {
+            self.volume
+                .limits()
+                .credit(ino, i.data.len().saturating_sub(len));
+        }
         if starts_empty {
             i.data = InodeContent::Memory(Arc::default());
         }

@@ -25,7 +25,9 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Limit(LimitRefusal::OverQuota(_)) => libc::EDQUOT,
         VolumeError::Limit(LimitRefusal::Protected(_)) => libc::EPERM,
         VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),
-        VolumeError::Stale => libc::ESTALE,
+        // SQLite takes `EIO` from a read for a corrupt database.
+        VolumeError::Stale
+        | VolumeError::Lease(LeaseRefusal::LockLost | LeaseRefusal::SetAside) => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,
         VolumeError::TooLarge(_) => libc::EFBIG,
         VolumeError::Interrupted => libc::EINTR,

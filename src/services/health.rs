@@ -116,8 +116,14 @@ impl HealthService {
         }
         let own_disk = self.events.report_disk_space();
         if own_disk.is_some_and(|disk| disk.free_bytes < FULL_BELOW_BYTES) {
-            let state = self.options.state.display();
-            failures.push(format!("the disk of {state} is full; free some space"));
+            let second = ContentDisk(&self.options.state).status();
+            let second =
+                second.filter(|it| it.free_bytes.is_some_and(|free| free < FULL_BELOW_BYTES));
+            let dir = second.map_or_else(|| self.options.state.clone(), |it| it.dir);
+            failures.push(format!(
+                "the disk of {} is full; free some space",
+                dir.display()
+            ));
         }
         let failing = failures.into_iter();
         let mut reasons: Vec<_> = failing.map(|why| reason(Red, "writes-fail", why)).collect();

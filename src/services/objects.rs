@@ -73,7 +73,7 @@ impl From<LargeFileIndexError> for CommandError {
     fn from(e: LargeFileIndexError) -> Self {
         if e.is_full() {
             return Self::failed("the disk of the node is full")
-                .hint("free space on the disk of the state directory: cellfs status names it");
+                .hint("free space on the node's disk: cellfs status --check names it");
         }
         Self::failed(e)
     }

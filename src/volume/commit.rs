@@ -97,6 +97,19 @@ pub(super) struct CommitBatch {
 }
 
 impl CommitBatch {
+    /// Leaves out the content of new files that were deleted since the batch failed. It may be what fills the disk.
+    pub(super) fn empty_deleted_files(&mut self, table: &InodeTable) {
+        for file in &mut self.written {
+            let is_deleted = table
+                .inodes
+                .get(&file.ino)
+                .is_some_and(|it| it.removed && it.opens == 0);
+            if is_deleted && matches!(file.base, WriteBase::Nothing) && file.data.is_in_overlay() {
+                (file.data, file.prehashed) = (InodeContent::Memory(Arc::default()), None);
+            }
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.written.is_empty()
     }

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use self::usage::{CountedView, QuotaMeter};
 use super::chain::PreparedCommit;
+use super::inode::InodeNumber;
 use super::view::View;
 use super::{Volume, VolumeError, VolumeResult};
 use crate::base::sync::lock;
@@ -98,10 +99,21 @@ impl<'a> LimitedVolume<'a> {
     }
 
     /// Counts the growth of a file in a folder. The caller holds the table's lock, within [`Self::with_room`].
-    pub(crate) fn charge(self, growth: impl FnOnce() -> u64) -> Result<(), LimitRefusal> {
+    pub(crate) fn charge(
+        self,
+        ino: InodeNumber,
+        growth: impl FnOnce() -> u64,
+    ) -> Result<(), LimitRefusal> {
         let quota = self.current().quota;
         let (bytes, objects) = quota.map_or((0, 0), |_| (growth(), self.object_bytes()));
-        lock(&self.state().meter).charge(bytes, quota, objects)
+        lock(&self.state().meter).charge((ino, bytes), quota, objects)
+    }
+
+    /// Notes a truncation, so that saving a file that is no longer than before works in a full volume.
+    pub(crate) fn credit(self, ino: InodeNumber, bytes: u64) {
+        if bytes > 0 && self.current().quota.is_some() {
+            lock(&self.state().meter).credit(ino, bytes);
+        }
     }
 
     /// Like [`Self::charge`], but only checks.

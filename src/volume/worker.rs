@@ -239,7 +239,8 @@ impl VolumeWorker<'_> {
     }
 
     fn commit_branch(&mut self, (what, branch): (CommitScope, CommitBranch)) -> VolumeResult<()> {
-        if let Some(b) = self.failed.take() {
+        if let Some(mut b) = self.failed.take() {
+            b.empty_deleted_files(&self.volume.lock());
             self.commit_batch(b)?;
         }
         for _ in 0..FLUSH_COMMITS_MAX {

@@ -260,7 +260,9 @@ fn hint_for(error: &FilesError) -> String {
         E::StateExpired(_) => "cellfs log lists the states that are kept",
         E::ContentExpired => "read a later version; cellfs volume retention shows the policy",
         E::ContentPurged => "read another version; cellfs volume purge lists the purges",
-        E::DiskFull => "free space on the disk of the state directory, or use another node",
+        E::DiskFull => {
+            "free space on the disk that `cellfs status --check` names, or use another node"
+        }
         E::Node(failure) => &ApiError::from(failure.clone()).hint,
     };
     hint.to_owned()

@@ -91,6 +91,10 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
         machine::check_git(),
         machine::check_disk(&state),
     ];
+    let second = status
+        .and_then(|it| it.content_disk.as_ref())
+        .filter(|it| !it.missing);
+    findings.extend(second.map(|it| machine::check_disk(&it.place)));
     findings.extend(machine::check_clock(status));
     match &node {
         Ok(Some((status, health))) => {

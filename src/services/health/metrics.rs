@@ -43,9 +43,9 @@ impl HealthService {
         let help = "Warnings in cellfs status.";
         page.add("warnings", help, &[], status.warnings.len());
         if let Ok((free, total)) = self.members.measure_disk() {
-            let help = "Free space on the disk of the state directory.";
+            let help = "Free space on the disk of the state directory, or of --content-dir.";
             page.add("disk_free_bytes", help, &[], free);
-            let help = "Size of the disk of the state directory.";
+            let help = "Size of the disk of the state directory, or of --content-dir.";
             page.add("disk_size_bytes", help, &[], total);
         }
         for mirror in &status.mirrors {

@@ -31,6 +31,7 @@ use crate::services::mirrors::MirrorService;
 use crate::services::objects::ObjectService;
 use crate::services::replication::ReplicationService;
 use crate::services::volumes::VolumeService;
+use crate::services::volumes::content_disk::ContentDisk;
 use crate::volume::Volume;
 use crate::volume::removal::{PurgePlan, PurgeSelection};
 
@@ -132,6 +133,7 @@ impl PurgeService {
         }
         if !request.dry_run {
             volume.limits().require_unprotected(format!("/{path}"))?;
+            ContentDisk(&self.presence.options.state).require_presence()?;
         }
         self.presence.require_support("purge").await?;
         self.check_releases(&volume).await?;

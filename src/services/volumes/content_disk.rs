@@ -25,6 +25,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 pub struct ContentDiskStatus {
     /// The value of `--content-dir`.
     pub dir: PathBuf,
+    /// The node's own directory in it.
+    pub place: PathBuf,
     /// Whether the node runs without the disk.
     pub missing: bool,
     /// The free bytes, unless the disk is missing.
@@ -38,11 +40,22 @@ impl ContentDiskStatus {
         self.missing.then(|| {
             format!(
                 "the content in {} is missing, so this node claims no copies and keeps no large files; \
-                 attach the disk, then stop the node and start it again",
-                self.dir.display()
+                 attach the disk, then stop the node and start it again. If the disk is lost for good, create the \
+                 empty directory {} in a DIR on a new one, and start with --content-dir DIR",
+                self.dir.display(), self.place.file_name().unwrap_or_default().display()
             )
         })
     }
+}
+
+fn require_writable(dir: &Path) -> CommandResult<()> {
+    rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).map_err(|error| {
+        CommandError::failed(format!(
+            "--content-dir: cannot write to {}: {error}",
+            dir.display()
+        ))
+        .hint("make that disk writable, or unmount it to start without its content")
+    })
 }
 
 /// The second disk of the node with this state directory.
@@ -69,7 +82,8 @@ impl ContentDisk<'_> {
 
     /// Returns `None` for a node without a second disk.
     pub(crate) fn status(self) -> Option<ContentDiskStatus> {
-        let dir = fs::read_link(self.link()).ok()?.parent()?.to_owned();
+        let place = fs::read_link(self.link()).ok()?;
+        let dir = place.parent()?.to_owned();
         let missing = !self.link().is_dir()
             || self
                 .list_volumes()
@@ -81,6 +95,7 @@ impl ContentDisk<'_> {
             .map(|it| it.0);
         Some(ContentDiskStatus {
             dir,
+            place,
             missing,
             free_bytes,
         })
@@ -109,6 +124,7 @@ impl ContentDisk<'_> {
                     CommandError::usage(what).hint("attach the disk, and create the directory")
                 );
             }
+            require_writable(dir)?;
             let place = dir.join(format!("cellfs-{}", node.short()));
             durable::create_dirs_with_mode(&place, 0o700)?;
             return Ok(self.point_to(&place)?);
@@ -138,6 +154,9 @@ impl ContentDisk<'_> {
         note: &dyn Fn(String),
     ) -> CommandResult<()> {
         flag.map_or(Ok(()), |dir| self.choose(dir, node))?;
+        if self.link().is_dir() {
+            require_writable(&fs::read_link(self.link())?)?;
+        }
         let mut noted_at = Instant::now();
         for dir in self.list_volumes() {
             let name = dir.file_name().unwrap_or_default().display();

@@ -2,6 +2,8 @@
 //!
 //! Invariant: between two counts, the meter has every byte that this node has added.
 
+use std::collections::HashMap;
+
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::base::volume_limits::LimitRefusal;
@@ -10,8 +12,11 @@ use crate::model::record::{RecordResult, RecordStore, trie};
 use crate::storage::chunk::{Sha256, manifest, pointer};
 use crate::storage::git::objects::{LayeredStore, ObjectKind, ObjectStore};
 use crate::volume::export::POINTER_BYTES;
+use crate::volume::inode::InodeNumber;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
+
+const CREDITS_MAX: usize = 1024;
 
 /// The bytes that count for the quota, apart from objects. Pure.
 #[derive(Debug)]
@@ -21,6 +26,8 @@ pub(super) struct QuotaMeter {
     /// The growth of files in folders since that count began.
     charged: u64,
     reserved: u64,
+    /// By file, the bytes that truncations have freed since anything else grew. A save may use them again.
+    credits: HashMap<InodeNumber, u64>,
     /// Whether files may have grown without a charge.
     pub(super) is_stale: bool,
 }
@@ -31,6 +38,7 @@ impl Default for QuotaMeter {
             counted: 0,
             charged: 0,
             reserved: 0,
+            credits: HashMap::new(),
             is_stale: true,
         }
     }
@@ -55,13 +63,32 @@ impl QuotaMeter {
         }
     }
 
+    /// Checks growth that no credit covers. Such growth ends all credits, because it may take their room.
+    fn admit(&mut self, bytes: u64, quota: Option<u64>, objects: u64) -> Result<(), LimitRefusal> {
+        self.check(bytes, quota, objects)?;
+        if bytes > 0 {
+            self.credits.clear();
+        }
+        Ok(())
+    }
+
+    pub(super) fn credit(&mut self, ino: InodeNumber, bytes: u64) {
+        if self.credits.len() >= CREDITS_MAX {
+            self.credits.clear();
+        }
+        *self.credits.entry(ino).or_default() += bytes;
+    }
+
     pub(super) fn charge(
         &mut self,
-        bytes: u64,
+        (ino, bytes): (InodeNumber, u64),
         quota: Option<u64>,
         objects: u64,
     ) -> Result<(), LimitRefusal> {
-        self.check(bytes, quota, objects)?;
+        match self.credits.get_mut(&ino).filter(|it| **it >= bytes) {
+            Some(credit) => *credit -= bytes,
+            None => self.admit(bytes, quota, objects)?,
+        }
         self.charged = self.charged.saturating_add(bytes);
         // Without a quota, writes can bypass the node.
         self.is_stale |= quota.is_none();
@@ -74,7 +101,7 @@ impl QuotaMeter {
         quota: Option<u64>,
         objects: u64,
     ) -> Result<(), LimitRefusal> {
-        self.check(bytes, quota, objects)?;
+        self.admit(bytes, quota, objects)?;
         self.reserved = self.reserved.saturating_add(bytes);
         Ok(())
     }
@@ -220,17 +247,28 @@ mod tests {
         let (mut meter, quota) = (QuotaMeter::default(), Some(100));
         assert_eq!(meter.reserve(50, quota, 10), Ok(()));
         assert_eq!(
-            meter.charge(41, quota, 10),
+            meter.charge((1, 41), quota, 10),
             Err(LimitRefusal::OverQuota(100))
         );
-        assert_eq!(meter.charge(40, quota, 10), Ok(()));
+        assert_eq!(meter.charge((1, 40), quota, 10), Ok(()));
         meter.release(50);
         assert_eq!(meter.used(10), 100);
         assert_eq!(
-            meter.charge(0, Some(1), 10),
+            meter.charge((1, 0), Some(1), 10),
             Ok(()),
             "only growth is refused"
         );
         assert!(meter.reserve(u64::MAX, quota, 0).is_err());
+    }
+
+    #[test]
+    fn a_truncated_file_may_grow_back_until_something_else_grows() {
+        let (mut meter, quota) = (QuotaMeter::default(), Some(100));
+        meter.credit(1, 50);
+        assert_eq!(meter.charge((1, 30), quota, 200), Ok(()));
+        assert!(meter.charge((1, 21), quota, 200).is_err());
+        assert!(meter.charge((2, 1), quota, 200).is_err());
+        assert_eq!(meter.charge((2, 1), quota, 0), Ok(()));
+        assert!(meter.charge((1, 1), quota, 200).is_err());
     }
 }

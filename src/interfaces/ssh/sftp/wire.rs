@@ -5,6 +5,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::base::listing::EntryDescription;
+use crate::base::volume_limits::LimitRefusal;
 use crate::fs::by_path::PathRefusal;
 use crate::services::files::FilesError;
 
@@ -131,11 +132,14 @@ impl From<FilesError> for SftpFailure {
             FilesError::Path(PathRefusal::NotFound(_) | PathRefusal::NotDirectory(_))
             | FilesError::NoVolume(_) => Self::missing(error),
             FilesError::ReadOnlyToken(hint) => Self::denied(format!("{error}: {hint}")),
+            FilesError::Limit(it @ LimitRefusal::Protected(_)) => {
+                Self::denied(format!("{it}; {}", it.hint()))
+            }
+            FilesError::Limit(it) => Self::failed(format!("{it}; {}", it.hint())),
             FilesError::InvalidToken
             | FilesError::OutOfScope(..)
             | FilesError::ReadOnlyNode
             | FilesError::NotApproved(_)
-            | FilesError::Limit(crate::base::volume_limits::LimitRefusal::Protected(_))
             | FilesError::Path(PathRefusal::Reserved(_) | PathRefusal::InvalidAttributes(..)) => {
                 Self::denied(error)
             }

@@ -293,7 +293,7 @@ async fn wrong_beginning_of_a_chunk_is_not_held_against_the_peer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_coordinator_goes_on_with_the_wanted_files() {
     let mut a = TransferTestNode::found("a").await;
-    let bytes = noise(9, 1 << 20);
+    let bytes = noise(9, 2 << 20);
     let file = chunked_file_of(a.dir.path(), &bytes);
     a.keep(a.add_manifest(&file)).await;
     until("a download", || a.transfers.status().files == 1).await;
