@@ -420,7 +420,7 @@ impl ExportPlanner<'_> {
         let orphans = std::mem::take(&mut self.local_dirs).into_iter();
         let orphans = orphans.map(|dir| (dir, "a local entry of a directory that is gone"));
         let aside = (
-            crate::volume::content_dir::locate(self.dir.as_ref()).join("aside"),
+            crate::volume::content_dir::locate(self.dir).join("aside"),
             "a file that the node has set aside",
         );
         for (dir, reason) in orphans.chain([aside]) {

@@ -179,7 +179,7 @@ impl OrderingService {
         };
         match self.current_voters().await {
             Ok(voters) if voters.contains(&self.members.id()) => {
-                self.list_voters(config.group, voters).await?
+                self.list_voters(config.group, voters).await?;
             }
             Ok(_) => self.group.dismiss_voter(&config),
             Err(_without_a_majority) => {}

@@ -113,7 +113,9 @@ pub(in crate::volume) fn compare(
                 new.filter(|_| leases.iter().any(Option::is_some) && versions(new) > versions(old))
             {
                 let place = after.at.state.name_entry(src, record.id)?;
-                effects.conflicting = place.map(|it| it.name).or(effects.conflicting.take());
+                effects.conflicting = place
+                    .map(|it| it.name)
+                    .or_else(|| effects.conflicting.take());
             }
             effects.leases.extend(leases.into_iter().flatten());
             Ok(())

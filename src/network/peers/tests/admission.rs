@@ -216,7 +216,7 @@ async fn an_older_release_is_refused_while_directories_are_ordered() {
     let needs_ordering = |it| {
         a.config
             .needs_ordering
-            .store(it, std::sync::atomic::Ordering::Relaxed)
+            .store(it, std::sync::atomic::Ordering::Relaxed);
     };
     needs_ordering(true);
     old.config.knows_ordering = false;
