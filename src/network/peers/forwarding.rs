@@ -51,6 +51,9 @@ pub(super) struct ForwardingState {
     transit: mpsc::Sender<TransitDatagram>,
     waiting: tokio::sync::Mutex<mpsc::Receiver<TransitDatagram>>,
     throttle: LinkThrottle,
+    /// The sender and the content of each packet that has arrived.
+    #[cfg(test)]
+    pub(super) delivered: Mutex<Vec<(HopId, Vec<u8>)>>,
 }
 
 impl ForwardingState {
@@ -68,6 +71,8 @@ impl ForwardingState {
                 node: Arc::new(NodeThrottle::new(limits)),
                 locality: PeerLocality::new(Box::new(|| None)),
             },
+            #[cfg(test)]
+            delivered: Mutex::default(),
         }
     }
 
@@ -239,6 +244,8 @@ pub(super) async fn read_datagrams(core: Arc<PeerContext>, link: Arc<PeerLink>) 
                 // The answer takes the way that has just worked.
                 let add = |peer: &mut ForwardedPeer| peer.pieces.add(piece);
                 if let Some(packet) = core.forwarding.use_route(sender, route.reversed(), add) {
+                    #[cfg(test)]
+                    lock(&core.forwarding.delivered).push((sender, packet.to_vec()));
                     core.transport.tunnels().deliver_forwarded(sender, packet);
                 }
             }

@@ -1,13 +1,16 @@
 //! A member forwards only what comes from members.
 
 use super::*;
+use crate::base::sync::lock;
 use crate::network::peers::route::HopId;
 use crate::network::peers::transport::ALPN_PEER;
+
+const PACKET: [u8; 6] = *b"packet";
 
 fn make_datagram(route: &[NodeId]) -> bytes::Bytes {
     let header = [0, 0, u8::try_from(route.len()).unwrap()];
     let hops = route.iter().flat_map(|it| HopId::of(*it).0);
-    header.into_iter().chain(hops).chain(*b"packet").collect()
+    header.into_iter().chain(hops).chain(PACKET).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,11 +54,19 @@ async fn packets_of_strangers_and_of_forgotten_members_are_not_forwarded() {
     for (_, conn) in &kept {
         conn.ended().await;
     }
-    // A packet that arrives leaves its route behind, for the answer.
-    let has_heard =
-        |node: &PeerTestNode, from| !forwarding::list_forwarders(&node.peers.core, from).is_empty();
+    // The members may also forward packets of their own, while they dial each other.
+    let list_senders = |node: &PeerTestNode| {
+        let delivered = lock(&node.peers.core.forwarding.delivered);
+        let ours = delivered.iter().filter(|it| it.1 == PACKET);
+        Vec::from_iter(ours.map(|it| it.0))
+    };
+    until("the links of b", || {
+        b.peers.core.link(middle.id()).is_some()
+    })
+    .await;
     link.conn
         .send_datagram(make_datagram(&[a.id(), middle.id(), b.id()]));
-    until("the packet of a member", || has_heard(&b, a.id())).await;
-    assert!(!has_heard(&a, b.id()) && !outsiders.iter().any(|it| has_heard(&b, it.node())));
+    until("the packet of a member", || !list_senders(&b).is_empty()).await;
+    assert_eq!(list_senders(&b), [HopId::of(a.id())]);
+    assert_eq!(list_senders(&a), []);
 }
