@@ -14,7 +14,7 @@ use super::history::find_violation;
 use super::sqlite;
 use crate::harness::net::{self, TestNetwork, sh};
 use crate::harness::{
-    RunningNode, SOON, TestCluster, faketime, git, rounds, run, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, git, rounds, run, shift_wall_clock, wait_converged, wait_until,
 };
 
 const WORKLOADS: [&str; 5] = ["registers", "counter", "journal", "wal", "git"];
@@ -99,12 +99,7 @@ impl FaultyCell {
         let setup = self.nodes.remove(index).kill();
         std::thread::sleep(pause);
         let mut wrapper = Vec::from(self.net.nsenter_prefix(index + 1));
-        if let Some(offset) = clock {
-            wrapper.extend(
-                ["env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"].map(Into::into),
-            );
-            wrapper.extend(faketime(offset).map(Into::into));
-        }
+        wrapper.extend(clock.into_iter().flat_map(shift_wall_clock));
         self.nodes.insert(index, setup.under(wrapper).start());
     }
 

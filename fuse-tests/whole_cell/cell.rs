@@ -270,15 +270,7 @@ impl Cell {
         let mut wrapper: Vec<OsString> = self.net.nsenter_prefix(node).into();
         let days = self.days_passed + self.ledger.clock_error(node);
         if days != 0 {
-            // The library alone keeps the node a direct child, which the `faketime` command does not.
-            let [shell, arguments @ ..] = harness::faketime("+0");
-            let find = ["printenv", "LD_PRELOAD"];
-            let library = harness::run(Command::new(shell).args(arguments).args(find));
-            let variables = format!(
-                "env LD_PRELOAD={library} FAKETIME={days:+}d FAKETIME_DONT_FAKE_MONOTONIC=1 \
-                 NO_FAKE_STAT=1 FAKETIME_DISABLE_SHM=1"
-            );
-            wrapper.extend(variables.split_whitespace().map(OsString::from));
+            wrapper.extend(harness::shift_wall_clock(&format!("{days:+}d")));
         }
         let machine = self.machine(node);
         let setup = machine.setup.clone().under(wrapper);

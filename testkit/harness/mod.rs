@@ -62,6 +62,19 @@ pub(crate) fn faketime(offset: &str) -> [&str; 8] {
     ["sh", "-c", script, "sh", "faketime", "-m", "-f", offset]
 }
 
+/// Like [`faketime`], but keeps the program a direct child, and leaves the monotonic clock and file times alone.
+pub(crate) fn shift_wall_clock(offset: &str) -> Vec<OsString> {
+    let [shell, arguments @ ..] = faketime("+0");
+    let library = run(Command::new(shell)
+        .args(arguments)
+        .args(["printenv", "LD_PRELOAD"]));
+    let words = format!(
+        "env LD_PRELOAD={library} FAKETIME={offset} FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 \
+         FAKETIME_DISABLE_SHM=1"
+    );
+    words.split_whitespace().map(OsString::from).collect()
+}
+
 /// Returns the path of a required tool. Panics if the tool is not installed.
 pub(crate) fn tool(name: &str) -> PathBuf {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);

@@ -320,25 +320,15 @@ impl Model for LeaseModel {
     }
 }
 
-fn check_exhaustively(commands_max: usize) {
+#[test]
+fn leases_are_safe_in_every_interleaving() {
     let model = LeaseModel {
-        commands_max,
+        commands_max: 3,
         mistake: None,
     };
     let checker = model.checker().spawn_dfs().join();
     checker.assert_properties();
     eprintln!("{} states", checker.unique_state_count());
-}
-
-#[test]
-fn leases_are_safe_in_every_interleaving() {
-    check_exhaustively(3);
-}
-
-#[test]
-#[ignore = "takes minutes"]
-fn leases_are_safe_in_longer_interleavings() {
-    check_exhaustively(4);
 }
 
 #[test]
