@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::io::Errno;
 use testkit::fresh_noise;
 
-use crate::harness::observers::{fetch_route, url_token_header};
+use crate::harness::observers::{fetch_route, url_token_header, wait_for_health};
 use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -100,6 +100,7 @@ fn separated_nodes_that_both_fill_a_volume_lose_nothing() {
         assert_eq!(used(node), 4 * MIB);
         assert_eq!(errno(fs::write(node.at("more"), "x")), Some(Errno::DQUOT));
         assert!(format!("{:?}", node.try_cli(&["status"])).contains("is full"));
+        wait_for_health(node, "yellow", &["quota-full"]);
     }
     // This save first empties the file, which leaves the volume full.
     nodes[0].cli(&["volume", "quota", "1MiB"]);

@@ -8,7 +8,7 @@ use cellfs::control::client::ControlClient;
 use cellfs::services::lifecycle::RestartCommand;
 
 use crate::harness::{
-    RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
 };
 use crate::programs::FsxRun;
 
@@ -172,6 +172,41 @@ fn restart_rejects_an_unusable_binary() {
         assert_eq!(a.read("f"), other);
     }
     a.stop();
+}
+
+#[needs::fuse]
+#[test]
+fn an_older_release_cannot_take_over_limits_or_a_second_disk() {
+    let lab = TestCluster::new();
+    let (older, disk) = (lab.path("older"), lab.dir("disk"));
+    let script = r#"echo '{"disk": {"handed": 2, "pins": 2, "promises": 2, "ordering": 1}}'"#;
+    std::fs::write(&older, format!("#!/bin/sh\n{script}\n")).expect("written");
+    run(Command::new("chmod").arg("+x").arg(&older));
+    let refusal = |node: &RunningNode| {
+        let mut client = ControlClient::connect(node.state()).expect("it answers");
+        let program = older.clone();
+        let result = client.call(&RestartCommand { program });
+        result.expect_err("it cannot").what
+    };
+    let node = lab.first("n1");
+    node.cli(&["volume", "protect"]);
+    assert!(refusal(&node).contains("protected volumes"));
+    node.cli(&["volume", "protect", "--off"]);
+    let flag = ["--content-dir".as_ref(), disk.as_os_str()];
+    let node = node.stop().args(flag).start();
+    assert!(refusal(&node).contains("a second disk"));
+    node.write("file", "text");
+    node.cli(&["node", "restart"]);
+    assert_eq!(node.read("file"), "text");
+    // Older releases refuse to open a journal with a segment of an unknown version.
+    let barrier = node
+        .state()
+        .join("volumes/cell/journal/0000000000000000.log");
+    assert!(
+        std::fs::read(barrier)
+            .expect("read")
+            .starts_with(b"cellfsJ2")
+    );
 }
 
 #[needs::fuse]

@@ -13,7 +13,9 @@ use crate::harness::{SOON, TestCluster, free_port, program, run, tool, wait_conv
 #[test]
 fn page_works_in_a_browser() {
     let lab = TestCluster::new();
-    let laptop = lab.first("laptop");
+    let disk = lab.dir("second-disk");
+    let flag = ["--content-dir".as_ref(), disk.as_os_str()];
+    let laptop = lab.node("laptop").args(flag).start();
     let ticket = laptop.invite(2);
     let [desktop, server] = ["desktop", "server"].map(|it| lab.node(it).join(&ticket).start());
     let nodes = [&laptop, &desktop, &server];

@@ -312,11 +312,12 @@ test("the machines page names the voters of ordered directories", async () => {
   cli("laptop", "order", "--off", "--volume", "cell", "ordered");
 });
 
-test("the machines page shows quotas and protection", async () => {
+test("the machines page shows quotas, protection and the second disk", async () => {
   cli("laptop", "volume", "quota", "1T");
   cli("laptop", "volume", "protect");
   await follow(link("Machines"));
   await page.getByRole("row", { name: /cell.* of 1\.0 TiB.*Yes/ }).waitFor();
+  await sees(/keeps large files in .*second-disk.* free\)/);
   await inspect(page, "cell");
   cli("laptop", "volume", "protect", "--off");
   cli("laptop", "volume", "quota", "none");

@@ -49,17 +49,20 @@ pub const SSH_KEYS: u8 = 1;
 /// The index of a checkout. Stored as the first byte of the file.
 pub const CHECKOUT: u8 = 1;
 
+/// The links to a second disk, and the directories there.
+pub const CONTENT_DIR: u8 = 1;
 /// The log and the snapshot of a voter. Stored as the first byte of each file.
 pub const ORDERING: u8 = 1;
 /// The inode tables passed from a restarting node to the next process.
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 24] = [
+pub const DISK: [(&str, u8); 25] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("checkout", CHECKOUT),
     ("chunks", CHUNKS),
+    ("content-dir", CONTENT_DIR),
     ("gaps", REMOVALS),
     ("handed", HANDOVER),
     ("journal", JOURNAL),

@@ -14,6 +14,7 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -26,12 +27,15 @@ use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::sync::lock;
 use crate::base::sys;
+use crate::base::volume_limits::VolumeLimits;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::restart::{CHECKS_SETTINGS, TAKES_OVER};
 use crate::interfaces::fuse::{FuseMount, MountHandover, devices};
 use crate::services::copies::keep::rules::PinRules;
 use crate::services::copies::promises::book::PromiseBook;
 use crate::services::volumes::MountedFolders as _;
+use crate::services::volumes::content_disk::ContentDisk;
+use crate::volume::Volume;
 use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
@@ -211,9 +215,31 @@ fn check_state_files(
 }
 
 impl NodeInner {
+    /// Refuses a program that would miss this node's content, or ignore a quota or a protection.
+    fn check_storage_features(&self, program: &Path, formats: &Value) -> CommandResult<()> {
+        if !formats["content-dir"].is_null() {
+            return Ok(());
+        }
+        let is_limited = |it: &Arc<Volume>| it.limits().current() != VolumeLimits::default();
+        let (feature, hint) = if ContentDisk(&self.options.state).status().is_some() {
+            ("a second disk", "use release 0.2.0 or later on this node")
+        } else if self.volumes.all().iter().any(is_limited) {
+            (
+                "quotas and protected volumes",
+                "first run cellfs volume quota none and cellfs volume protect --off for each volume",
+            )
+        } else {
+            return Ok(());
+        };
+        let name = program.display();
+        let what = format!("{name} cannot take over: it is too old for {feature}");
+        Err(CommandError::failed(what).hint(hint))
+    }
+
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
         let version = ask_version(&program)?;
+        self.check_storage_features(&program, &version["disk"])?;
         if version["checks_settings"] == true {
             check_settings(&program, &self.options, !self.folders.list().is_empty())?;
         }

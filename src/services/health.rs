@@ -32,6 +32,7 @@ use crate::services::events::EventService;
 use crate::services::handover::availability::AvailabilityCheck;
 use crate::services::handover::reports::HealthColor::{Red, Yellow};
 use crate::services::handover::reports::{HealthColor, HealthReason};
+use crate::services::limits::LimitsStatus;
 use crate::services::members::MemberService;
 use crate::services::members::state_keys::gossiped_disk;
 use crate::services::mirrors::MirrorService;
@@ -170,6 +171,10 @@ impl HealthService {
             }
         }
         let volumes = self.volumes.all();
+        let full = volumes.iter().filter_map(|it| {
+            LimitsStatus::of(it)?.describe_excess(&self.volumes.name_of(it.name()))
+        });
+        reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
         let stuck = volumes.iter().filter_map(|it| it.warnings().line("prune"));
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
         let outdated = self.checkout.list_failures().into_iter();

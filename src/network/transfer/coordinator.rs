@@ -584,7 +584,7 @@ impl TransferCoordinator<'_> {
         let name = o.entry.name.clone();
         self.close(file);
         if ok {
-            tracing::info!(volume = %name.0, head = %name.1, "large file downloaded");
+            tracing::debug!(volume = %name.0, head = %name.1, "large file downloaded");
             self.orders.wanted.remove(&name);
             self.orders.paced.remove(&name);
             self.schedule_finalize(name);

@@ -15,6 +15,7 @@ use crate::base::durable;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::readable::format_bytes;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::storage::journal;
 use crate::volume::VolumeResult;
 use crate::volume::content_dir::{self, LINK};
 
@@ -188,6 +189,8 @@ impl ContentDisk<'_> {
         let Some(name) = dir.file_name().filter(|_| self.link().is_symlink()) else {
             return Ok(());
         };
+        // An older release would miss the content, and commit the latest writes without their bytes.
+        journal::bar_older_releases(&dir.join("journal"), "its large files are on a second disk")?;
         let is_present = self.link().is_dir();
         if is_present {
             durable::create_dirs(&self.link().join(name))?;

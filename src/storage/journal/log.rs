@@ -19,6 +19,8 @@ const SEGMENT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 64 << 20 };
 const PREALLOCATE_BYTES: usize = 256 << 10;
 /// Subdirectory for damaged segments.
 const DAMAGED_DIR: &str = "damaged";
+/// The number of the file of [`bar_older_releases`]. Entries are numbered from 1.
+const BARRIER_SEGMENT: u64 = 0;
 
 /// A failed journal operation.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -120,6 +122,20 @@ fn segment_path(dir: &Path, first: u64) -> PathBuf {
     dir.join(format!("{first:016x}.log"))
 }
 
+/// Keeps releases before 0.2.0 from opening the journal in `dir`, by a segment of a version that they do not know.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn bar_older_releases(dir: &Path, reason: &str) -> io::Result<()> {
+    let path = segment_path(dir, BARRIER_SEGMENT);
+    if path.exists() {
+        return Ok(());
+    }
+    durable::create_dirs(dir)?;
+    let text = format!("cellfsJ2\nThis volume needs cellfs 0.2.0 or later: {reason}.\n");
+    durable::replace(&path, text.as_bytes(), 0o600)
+}
+
 fn create_segment(dir: &Path, first: u64) -> io::Result<File> {
     let mut f = OpenOptions::new()
         .create(true)
@@ -163,6 +179,7 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
             let n = e.ok()?.file_name().into_string().ok()?;
             u64::from_str_radix(n.strip_suffix(".log")?, 16).ok()
         })
+        .filter(|first| *first != BARRIER_SEGMENT)
         .collect();
     segments.sort_unstable();
     let mut r = SegmentScan {
