@@ -28,7 +28,7 @@ pub struct LockAttempt {
     pub ino: InodeNumber,
     /// The wanted lock.
     pub lock: FileLock,
-    /// Whether the program only asks who is in the way.
+    /// Whether the program only asks which lock is in the way.
     pub is_query: bool,
     ticket: Option<LeaseTicket>,
 }
@@ -49,9 +49,9 @@ impl LockAttempt {
 /// The result of one attempt to lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockProgress {
-    /// Nothing is in the way, and the program has the lock unless it only asked.
+    /// Nothing is in the way. The program has the lock, unless the request was a query.
     Granted(LockRelease),
-    /// These locks are in the way. A lock on another node appears as one of process 0 on the whole file.
+    /// These locks are in the way. A lock on another node appears as a lock of process 0 on the whole file.
     Excluded(Vec<FileLock>),
     /// The answer is not known yet.
     Pending,
@@ -69,13 +69,13 @@ impl VolumeFs {
         }
     }
 
-    /// Returns whether an inode lies in an ordered directory, or is one.
+    /// Returns whether an inode is an ordered directory, or lies in an ordered directory.
     #[must_use]
     pub fn is_ordered(&self, ino: InodeNumber) -> bool {
         !matches!(self.lease_of(ino), Ok(None))
     }
 
-    /// Returns whether SQLite needs to map a file. It uses such a file only while it holds a lock.
+    /// Returns whether SQLite needs to map a file. SQLite uses such a file only under a lock.
     #[must_use]
     pub fn is_shared_memory(&self, ino: InodeNumber) -> bool {
         self.test_inode(ino, |it| it.shown.name.as_bytes().ends_with(SHARED_MEMORY))
@@ -93,7 +93,7 @@ impl VolumeFs {
         })?
     }
 
-    /// Waits for the lease of an inode, if it has one.
+    /// Waits for the lease of an inode, if the inode has a lease.
     ///
     /// # Errors
     /// Fails if the lease cannot be had.
@@ -151,7 +151,7 @@ impl VolumeFs {
         }
     }
 
-    /// Refuses to move or remove an ordered directory, or a directory above one.
+    /// Refuses to move or remove an ordered directory, or any ancestor of an ordered directory.
     pub(super) fn check_movable(&self, (dir, name): (InodeNumber, &EntryName)) -> FsResult<()> {
         match self.volume.ordered().board().is_in_use()
             && self.volume.lock().leads_to_ordered(dir, name)
@@ -174,7 +174,7 @@ impl VolumeFs {
         lease.is_some_and(|it| self.volume.ordered().has_changes(it))
     }
 
-    /// Returns whether a file was only emptied so far. A shell closes a descriptor at that point.
+    /// Returns whether a file was only emptied so far. A shell closes a descriptor right after the truncation.
     #[must_use]
     pub fn is_only_truncated(&self, ino: InodeNumber) -> bool {
         self.test_inode(ino, |it| {
@@ -255,7 +255,7 @@ impl VolumeFs {
         let conflicts = Vec::from_iter(table.conflicting_locks(ino, &lock).copied());
         let mut release = LockRelease::default();
         if !conflicts.is_empty() {
-            // Linux gives up the old `flock` before it waits for the new one.
+            // Linux gives up the old `flock` before waiting for the new lock.
             if lock.family == LockFamily::Flock && table.locks.unlock(ino, &lock).has_released {
                 board.note_change();
             }
@@ -273,7 +273,7 @@ impl VolumeFs {
         Ok(LockProgress::Granted(self.finish_release(table, release)))
     }
 
-    /// Takes a range from its owner.
+    /// Unlocks the range of `lock` for the lock's owner.
     pub fn unlock(&self, ino: InodeNumber, lock: &FileLock) -> LockRelease {
         let mut table = self.volume.lock();
         let release = table.locks.unlock(ino, lock);

@@ -1,4 +1,4 @@
-//! What a node knows of its attempts to join, and the result that follows from it.
+//! A node's attempts to join, and the result of the attempts.
 //!
 //! The driver records the seeds and the refusals, and `joined` reads the result. Pure logic.
 
@@ -14,7 +14,7 @@ use super::seeds::FoundSeeds;
 pub(super) struct JoinProgress {
     /// The latest round of seeds, without the node itself. `None` before the first round.
     seeds: Option<FoundSeeds>,
-    /// The address from the latest call of `join`, until `joined` has reported on it.
+    /// The address from the latest call of `join`, until `joined` has reported the result.
     pub(super) target: Option<SocketAddr>,
     /// Whether a frame has come from the target.
     pub(super) has_target_answered: bool,

@@ -17,16 +17,15 @@ pub use bytes::Bytes;
 pub use self::memory::{LinkConditions, MemoryNetwork, MemoryTransport};
 pub use self::sockets::{SocketProtocols, SocketTransport};
 
-/// The largest frame. It fits in one UDP datagram.
+/// The largest frame. Such a frame fits in one UDP datagram.
 pub const FRAME_BYTES_MAX: usize = 63 << 10;
 /// The least that a transport may state as its [largest frame](GossipTransport::frame_bytes_max).
 pub const FRAME_BYTES_MIN: usize = 512;
 
 /// Carries whole frames between addresses.
 ///
-/// A transport may drop, repeat and reorder frames, because the protocol repairs all three. It must
-/// not change a frame. Encryption and admission are the transport's job.
-/// [`conformance::check`] tests an implementation.
+/// A transport may drop, repeat and reorder frames, because the protocol repairs all three faults. A transport must not
+/// change a frame. Encryption and admission are the transport's job. [`conformance::check`] tests an implementation.
 pub trait GossipTransport: Send + 'static {
     /// Returns the address at which this transport receives.
     fn local_addr(&self) -> SocketAddr;
@@ -37,19 +36,19 @@ pub trait GossipTransport: Send + 'static {
         FRAME_BYTES_MAX
     }
 
-    /// Queues a frame of up to [`Self::frame_bytes_max`] bytes, or drops it. Must not block.
+    /// Queues or drops a frame of up to [`Self::frame_bytes_max`] bytes. Must not block.
     fn send(&mut self, to: SocketAddr, frame: Bytes);
 
-    /// Returns the next frame, with an address at which its sender receives. `None` stops the node.
+    /// Returns the next frame, with an address at which the sender receives. `None` stops the node.
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SocketAddr, Bytes)>>;
 
-    /// Returns the next address whose node turned out to have another secret. A transport without
-    /// admission has none. [`super::GossipNode::joined`] reports the address.
+    /// Returns the next address whose node turned out to have another secret. A transport without admission returns no
+    /// address. [`super::GossipNode::joined`] reports the address.
     fn poll_refusal(&mut self, _cx: &mut Context<'_>) -> Poll<SocketAddr> {
         Poll::Pending
     }
 
-    /// Releases the address, so that a new transport can take it.
+    /// Releases the address for a new transport.
     fn close(self: Box<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(std::future::ready(()))
     }

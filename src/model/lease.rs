@@ -1,4 +1,4 @@
-//! The rules of ordered directories: who holds a directory's lease, and which commit is accepted.
+//! The rules of ordered directories: which node holds a directory's lease, and which commit is accepted.
 //!
 //! [`registers`] is the state machine behind the voters' log, and [`tenure`] is a node's side of one
 //! lease. Both are pure: callers pass in the time.
@@ -22,19 +22,19 @@ mod tests;
 
 /// Another node may take a lease that was not renewed for this long.
 pub const LEASE_TIME: Duration = Duration::from_secs(10);
-/// A holder uses a lease for this long, counted from before it asked for the renewal.
+/// A holder uses a lease for this long, counted from just before the request for the renewal.
 pub const USABLE_TIME: Duration = Duration::from_secs(8);
 
 /// An ordered directory of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedDirectory {
-    /// The directory's lease. Ordering a path again gives it a new lease.
+    /// The directory's lease. A path that is ordered again gets a new lease.
     pub lease: LeaseId,
     /// The path, which is empty if the whole volume is ordered.
     pub path: VolumePath,
 }
 
-/// A record commit, with what a node needs to fetch and recognize it.
+/// A record commit, with the data that a node needs to fetch and recognize the commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OrderedHead {
     /// The author.

@@ -1,12 +1,12 @@
 //! A set that every member holds in full: the membership log, the ticket verifiers, the cell's settings.
 //!
-//! Each member gossips a digest of its copy. If two digests differ, one member lists the ids of its items
-//! and the other sends the rest. Which items count, and what they mean, is up to the set itself.
+//! Each member gossips a digest of its copy. If two digests differ, one member lists the ids of its items, and the
+//! other member sends the missing items. The set itself decides which items count, and what the items mean.
 //!
 //! - [`ReplicatedSet`] compares two copies.
 //! - [`schedule`] decides when a member gets an *offer*, which is one such exchange.
 //! - [`OfferFormat`] carries an offer over a stream.
-//! - [`SetReplica`] joins the three on a node, and `PeerNetwork::replicate_set` runs it.
+//! - [`SetReplica`] joins the three parts on a node, and `PeerNetwork::replicate_set` runs the replica.
 //!
 //! Invariant: members with equal digests exchange nothing while their link lasts.
 
@@ -58,20 +58,20 @@ pub(crate) trait SetReplica: Sync {
     /// Returns [`ReplicatedSet::gossiped_digest`] of the node's copy.
     fn digest(&self) -> String;
 
-    /// Returns whether a new link gets an offer whatever the member gossips. Its digest may date from
-    /// before its restart.
+    /// Returns whether a new link gets an offer regardless of the member's gossip. The gossiped digest may date from
+    /// before the member's restart.
     fn offers_to_new_links(&self) -> bool;
 
     fn offer(&self, peer: NodeId) -> impl Future<Output = OfferOutcome> + Send;
 
-    /// Waits for a change of the copy. The network knows by itself when its own sets change.
+    /// Waits for a change of the copy. The network needs no such signal for the network's own sets.
     fn changed(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 }
 
-/// An offer in three frames: the receiver's ids, the missing items, and whether all of them are stored.
-/// A receiver that knows that it lacks nothing ends the offer with `None` in place of its ids.
+/// An offer in three frames: the receiver's ids, the missing items, and whether all items are stored. A receiver that
+/// is sure to lack nothing ends the offer with `None` in place of the ids.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OfferFormat {
     /// The prefix of the frame with the items.
@@ -80,7 +80,7 @@ pub(crate) struct OfferFormat {
 }
 
 impl OfferFormat {
-    /// Sends what `select` returns for the receiver's ids. Returns whether the receiver has stored it.
+    /// Sends the items that `select` returns for the receiver's ids. Returns whether the receiver has stored the items.
     pub(crate) async fn send<Id: Eq + Hash + DeserializeOwned, Item: Serialize>(
         self,
         (mut to, mut from): (impl AsyncWrite + Unpin, impl AsyncRead + Unpin),

@@ -1,7 +1,7 @@
-//! What content exists, and why it is kept.
+//! Lists the existing content, and the reasons to keep the content.
 //!
-//! [`kinds`] has the pure rules. [`policy`] stores the retention policy that they apply, and
-//! [`kept_versions`] lists the old versions that it keeps. This file lists the current content.
+//! [`kinds`] has the pure rules. [`policy`] stores the retention policy that the rules apply, and [`kept_versions`]
+//! lists the old versions that the policy keeps. This file lists the current content.
 //!
 //! Threads: any that may block.
 
@@ -45,7 +45,7 @@ pub(crate) struct InventoryItem {
     /// `None` if this node has no manifest of the content.
     pub(crate) head: Option<Oid>,
     pub(crate) len: Option<u64>,
-    /// The file that has the content or had it last, and the commit that took the content from it.
+    /// The last file to have the content, and the commit that took the content from the file.
     pub(crate) file: Option<(FileId, Option<Stamp>)>,
     pub(crate) deleted: Option<Arc<DeletedFile>>,
     /// The entry in the catalog, if the content is listed for being an object.
@@ -71,7 +71,7 @@ impl InventoryItem {
         }
     }
 
-    /// Returns what this node has of the content.
+    /// Returns how this node holds the content.
     pub(crate) fn own_holding(&self, volume: &Volume) -> CopyHolding {
         self.head
             .map_or(CopyHolding::Incomplete, |head| own_holding(volume, &head))
@@ -119,8 +119,8 @@ pub(crate) fn visit_objects(
     })
 }
 
-/// Lists the content without a path in the folder that this node retains, and whose rules say
-/// `is_synced`. Reads no history of the folder.
+/// Lists the retained content that has no path in the folder and whose rules say `is_synced`. Reads no history of the
+/// folder.
 pub(crate) fn list_pathless_writes(
     service: &InventoryService,
     volume: &Arc<Volume>,
@@ -157,16 +157,16 @@ impl InventoryState {
         indexes.entry(volume.clone()).or_default().clone()
     }
 
-    /// Frees what is known of a removed volume.
+    /// Frees the cached data of a removed volume.
     pub(crate) fn forget(&self, volume: &VolumeName) {
         lock(&self.indexes).remove(volume);
         lock(&self.files).remove(volume);
     }
 
-    /// Returns the manifest heads of the view's large files. Reads only what has changed.
+    /// Returns the manifest heads of the view's large files. Reads only the changes since the last call.
     pub(crate) fn current_files(&self, volume: &Volume) -> VolumeResult<Vec<(FileId, Oid)>> {
         let mut lists = lock(&self.files);
-        // After an error the list has gaps, so it returns to the table only on success.
+        // After an error the list has gaps, so the list returns to the table only on success.
         let mut list = lists.remove(volume.name()).unwrap_or_default();
         list.update(volume)?;
         let files = list.heads().collect();

@@ -1,8 +1,8 @@
 //! Makes it safe for this node to answer at the level `leader`, also while the leader changes.
 //!
-//! The order of the owners only tells where a request goes. Before the node answers, it asks every
-//! reachable host of the volume for its state of the path, and waits for the commits that it lacks.
-//! For a write, the same question asks for the [turn](turns), so no other node judges the path.
+//! The order of the owners only tells where a request goes. Before answering, the node asks every reachable host of the
+//! volume for the host's state of the path, and waits for the missing commits. For a write, the same question asks for
+//! the [turn](turns), so no other node judges the path.
 //!
 //! Invariant: nothing is remembered between requests that could make an answer wrong. Threads: the
 //! runtime, with disk access on blocking threads.
@@ -44,10 +44,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(1);
 /// The shortest wait for the other hosts, whatever timeout the client gives.
 const WAIT_MIN: Duration = Duration::from_secs(1);
-/// The longest that a stop waits until the other hosts have what this node has judged.
+/// The longest that a stop waits until the other hosts have the writes that this node has judged.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(8);
 
-/// Takes turns for this node, and grants them to others.
+/// Takes turns for this node, and grants turns to other nodes.
 pub(crate) struct LeaderService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
@@ -61,11 +61,11 @@ pub(crate) struct LeaderState {
     is_stepping_down: bool,
     /// The volumes in which any node has asked for a turn since this node started.
     judged: BTreeSet<VolumeName>,
-    /// The commits that took too long to arrive, and the host that has them.
+    /// The commits that took too long to arrive, and the host that has the commits.
     lacking: BTreeMap<VolumeName, (NodeId, Vec<Dot>)>,
 }
 
-/// The right to judge writes to a path. The commit must be in the view before this is dropped.
+/// The right to judge writes to a path. The commit must be in the view before the turn is dropped.
 pub(crate) struct JudgingTurn {
     service: Arc<LeaderService>,
     ticket: u64,
@@ -77,7 +77,7 @@ impl Drop for JudgingTurn {
     }
 }
 
-/// Why this node has not answered as the leader. It has changed nothing.
+/// Why this node has not answered as the leader. The node has changed nothing.
 #[derive(Debug)]
 pub(crate) enum LeadError {
     SteppingDown,
@@ -136,8 +136,8 @@ impl LeaderService {
         (timeout(limit.max(WAIT_MIN), attempts).await).unwrap_or(Err(LeadError::TimedOut))
     }
 
-    /// At the level `leader`, catches up with the paths of a write. No other reachable node judges them
-    /// until the turn is dropped.
+    /// At the level `leader`, catches up with the paths of a write. No other reachable node judges the paths until the
+    /// turn is dropped.
     pub(crate) async fn turn_for(
         self: &Arc<Self>,
         volume: &VolumeName,
@@ -226,7 +226,7 @@ impl LeaderService {
             return Ok(true);
         }
         let deadline = Instant::now() + CATCH_UP_PATIENCE;
-        // Each arrival can change the own entry, and with it what counts as news.
+        // Each arrival can change this node's entry, and so can change which commits count as news.
         loop {
             let own = self.key_state(volume.clone(), path.clone()).await?;
             let mut news = states.iter().map(|(host, it)| (*host, it.news_for(&own)));
@@ -238,14 +238,14 @@ impl LeaderService {
                 (lock(&self.state).lacking).insert(volume.clone(), (host, dots.to_vec()));
                 return Ok(false);
             }
-            // The host may have passed the commits to a third one before it went.
+            // The host may have passed the commits to a third node before going away.
             if !self.members.connected().contains(&host) {
                 return Ok(false);
             }
         }
     }
 
-    /// Returns the other hosts that are connected, once each has had its chance to connect.
+    /// Returns the other hosts that are connected, once every host has had a chance to connect.
     async fn reachable_hosts(&self, volume: &VolumeName) -> Vec<NodeId> {
         let Some(peers) = self.members.peers() else {
             return Vec::new();
@@ -265,7 +265,8 @@ impl LeaderService {
         hosts
     }
 
-    /// Returns the reachable hosts, and the other members that have a copy, which their folders change.
+    /// Returns the reachable hosts, and the other members that have a copy of the volume. The folders of such a member
+    /// change the copy.
     async fn reachable_holders(&self, volume: &VolumeName) -> Vec<NodeId> {
         let mut holders = BTreeSet::from_iter(self.reachable_hosts(volume).await);
         if let Some(peers) = self.members.peers() {
@@ -297,7 +298,7 @@ impl LeaderService {
                 Some(Ok(state)) => states.push((host, state?)),
                 // The first release knows neither question, and never leads.
                 None | Some(Err(RequestError::Refused)) => {}
-                // A host that has just gone may have sent its last commits after the others answered.
+                // A host that has just gone may have sent its last commits after the other hosts answered.
                 Some(Err(_)) => return None,
             }
         }
@@ -390,8 +391,8 @@ impl LeaderService {
         });
     }
 
-    /// Stops judging, and waits until the reachable hosts have this node's commits. The next leader
-    /// can get them only while the replicator runs, so this precedes a stop.
+    /// Stops judging, and waits until the reachable hosts have this node's commits. The next leader can get the commits
+    /// only while the replicator runs, so this call precedes a stop.
     pub(crate) async fn step_down(&self) {
         lock(&self.state).is_stepping_down = true;
         let handover = async {

@@ -1,6 +1,6 @@
-//! Quotas and protected volumes: their settings and their command. `crate::volume::limits` enforces them.
+//! The settings and the command for quotas and protected volumes. `crate::volume::limits` enforces the limits.
 //!
-//! A volume reads the settings at each change, so a limit holds on a node as soon as the node has it.
+//! A volume reads the settings at each change, so a limit holds on a node as soon as the setting arrives.
 
 use std::sync::{Arc, Weak};
 
@@ -53,7 +53,7 @@ command!(LimitsCommand, "limits" => LimitsReport, NO_TIMEOUT);
 pub struct LimitsStatus {
     /// The quota in bytes.
     pub quota: Option<u64>,
-    /// The bytes that count for the quota. `cellfs status` counts them only if there is a quota.
+    /// The bytes that count for the quota. `cellfs status` counts the bytes only if there is a quota.
     pub used: Option<u64>,
     /// Whether the volume is protected.
     pub protected: bool,
@@ -105,7 +105,7 @@ pub struct LimitsReport {
     /// The state after the change.
     #[serde(flatten)]
     pub status: LimitsStatus,
-    /// The members on which the change holds only once they return.
+    /// The members that have not confirmed. The change holds on such a member only after its return.
     pub unconfirmed: Vec<String>,
 }
 
@@ -154,7 +154,7 @@ impl LimitService {
         table.add(self, Self::change);
     }
 
-    /// Tells a volume where its limits are. This precedes every other use.
+    /// Gives a volume the source of its limits. The call precedes every other use of the volume.
     pub(crate) fn attach(&self, volume: &Volume) {
         volume.limits().set_source(Box::new(SettingLimits {
             settings: self.settings.clone(),
@@ -164,7 +164,7 @@ impl LimitService {
         }));
     }
 
-    /// Fails if a connected member would ignore a limit. Absent ones are refused when they return.
+    /// Fails if a connected member would ignore a limit. An absent member of that kind is refused when it returns.
     fn require_current_writers(&self) -> CommandResult<()> {
         let (peers, mut old) = (self.members.require_peers()?, self.members.others());
         old.retain(|it| !it.read_only && peers.is_linked_to_older_release(it.node));

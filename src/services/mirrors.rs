@@ -1,8 +1,8 @@
-//! The cell's mirrors: their settings, their state, and a task for each.
+//! The cell's mirrors: the settings, the state, and one task per mirror.
 //!
-//! A mirror is a replicated setting. Each node gossips the outcome of its last round, from which
-//! all nodes derive the worker and the state. A node that receives a webhook gossips that too, so
-//! the worker alone pulls. No lock is held.
+//! A mirror is a replicated setting. Each node gossips the outcome of its last round. From the outcomes, all nodes
+//! derive the worker and the state. A node that receives a webhook gossips the webhook too, so the worker alone pulls.
+//! No lock is held.
 
 pub mod address;
 pub mod commands;
@@ -49,14 +49,14 @@ use crate::services::volumes::VolumeService;
 
 pub(crate) use self::task::run;
 
-/// Mirrors in a cell. Each takes up to two gossip keys.
+/// The most mirrors in a cell. A mirror takes up to two gossip keys.
 const MIRRORS_MAX: usize = 64;
 const SECRET_BYTES_MAX: usize = 1024;
 const INTERVAL_S_MAX: u64 = 30 * 86_400;
 /// The value of [`ABLE_KEY`] on nodes whose cuts stop at mirrors. Release 0.1.0 gossips `1`.
 const STOPS_CUTS: &str = "2";
 
-/// Keeps the cell's mirrors, and works on those whose turn it is.
+/// Keeps the cell's mirrors, and runs the mirrors for which this node is the worker.
 pub(crate) struct MirrorService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
@@ -78,9 +78,9 @@ struct MirrorSetting {
     push: bool,
     branch: Option<String>,
     secret: SecretText,
-    /// Tells the reports on this setting from those on an earlier one.
+    /// Tells the reports on this setting from the reports on an earlier setting.
     revision: u64,
-    /// The revision of the first setting with this branch, if that is an earlier one.
+    /// The revision of the first setting with this branch, if the first setting is an earlier revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     since: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,7 +130,7 @@ impl MirrorReport {
 }
 
 impl ConfiguredMirror {
-    /// Checks a setting, whether it comes from a command or from another member.
+    /// Checks a setting from a command or from another member.
     fn check(setting: MirrorSetting) -> Result<Self, &'static str> {
         let address = MirrorAddress::parse(&setting.url.0)?;
         let is_valid = |name: &String| ref_name::check(&format!("{BRANCHES}{name}")).is_ok();

@@ -1,9 +1,9 @@
 //! Ordered directories: locks on all nodes, and changes that a majority of voters accepts.
 //!
-//! `config` is the setting that names the directories and the voters, and `setup` changes it. `group`
-//! reaches the voters' leader, and `voter` is this node's part of the group. `keeper` holds one lease,
-//! `proposer` has a volume's commits accepted, and `commits` moves those between nodes. `clients`
-//! serves the gateways. `docs/dev/ordering.md` has the design.
+//! `config` is the setting that names the directories and the voters, and `setup` changes the setting. `group` reaches
+//! the voters' leader, and `voter` is this node's part of the group. `keeper` holds one lease, `proposer` has a
+//! volume's commits accepted, and `commits` moves the commits between nodes. `clients` serves the gateways.
+//! `docs/dev/ordering.md` has the design.
 //!
 //! Invariant: without an ordered directory, the job only waits for the settings. Threads: the runtime.
 
@@ -67,7 +67,7 @@ pub(crate) struct OrderingService {
 pub(crate) struct OrderingTasks {
     keepers: Mutex<BTreeMap<LeaseId, (Arc<LeaseKeeper>, tokio::task::AbortHandle)>>,
     proposers: Mutex<BTreeMap<VolumeName, (Arc<Volume>, tokio::task::AbortHandle)>>,
-    /// Held while the setting is applied, so that an older state cannot follow a newer one.
+    /// Held while the setting is applied, so that an older state cannot follow a newer state.
     tasks: tokio::sync::Mutex<JoinSet<()>>,
     /// Held by a command that changes the setting.
     changing: tokio::sync::Mutex<()>,
@@ -107,7 +107,7 @@ impl OrderingService {
         lock(&self.state.keepers).get(&lease).map(|it| it.0.clone())
     }
 
-    /// Tells a volume which of its directories are ordered. This precedes every other use. Blocking.
+    /// Tells a volume which directories are ordered. The call precedes every other use of the volume. Blocking.
     pub(crate) fn attach(&self, volume: &Volume) -> crate::volume::VolumeResult<()> {
         let (config, ordered) = (self.config(), volume.ordered());
         let voted = ordered.voted_paths();
@@ -227,8 +227,8 @@ impl OrderingService {
         }
     }
 
-    /// Waits until the voters have this node's changes. With `releases`, also gives the idle leases back,
-    /// so that the next holder need not wait for their end.
+    /// Waits until the voters have this node's changes. With `releases`, also gives the idle leases back, so that the
+    /// next holder need not wait for the leases to expire.
     pub(crate) async fn step_down(&self, releases: bool) -> CommandResult<()> {
         let keepers = Vec::from_iter(lock(&self.state.keepers).values().map(|it| it.0.clone()));
         let all = keepers.iter().map(|it| it.step_down(releases));

@@ -1,11 +1,11 @@
 //! Removes a volume from all nodes.
 //!
-//! The setting `removed-volumes/ID` marks the volume, and describes the content that the user gave up. Each
-//! node deletes its copy when it learns of the setting.
+//! The setting `removed-volumes/ID` marks the volume, and describes the content that the user gave up. Each node
+//! deletes its copy when the setting arrives.
 //!
-//! Invariant: a node deletes nothing that the removing node had not seen, and no volume that is in use.
-//! It keeps such a volume, and warns. Only a command on the node itself gives up what no other node can
-//! see: local paths, files in `aside/`, and uploads that no commit names.
+//! Invariant: a node deletes nothing that the removing node had not seen, and no volume that is in use. The node keeps
+//! such a volume, and warns. Only a command on the node itself gives up the content that no other node can see: local
+//! paths, files in `aside/`, and uploads that no commit names.
 //!
 //! Tasks: one job, which sleeps until the settings change.
 
@@ -37,7 +37,7 @@ use crate::services::settings::SettingsService;
 use crate::services::volumes::{MountedFolders, VolumeService};
 use crate::volume::Volume;
 
-/// How often a node looks whether a volume that it has kept may go.
+/// How often a node checks whether a kept volume may be deleted.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Removes a volume from all nodes.
@@ -65,7 +65,7 @@ pub struct VolumeRemovalReport {
     pub unconfirmed: Vec<String>,
 }
 
-/// The content of a volume on one node. As JSON, it is the value of the setting.
+/// The content of a volume on one node. The JSON form is the value of the setting.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct VolumeContent {
@@ -88,7 +88,7 @@ impl VolumeContent {
     }
 }
 
-/// What is left of a volume that this node has deleted.
+/// The remains of a volume that this node has deleted.
 #[derive(Debug)]
 pub(crate) enum DeletedVolume {
     /// Tasks that began before the deletion may still fill caches and create directories.
@@ -169,7 +169,7 @@ impl VolumeRemover {
         Ok(stored.any(|it| matches!(it.kind, ContentKind::Upload | ContentKind::Unnamed)))
     }
 
-    /// Deletes an open volume unless the node must keep it. Returns whether it is deleted. Blocking.
+    /// Deletes an open volume unless the node must keep the volume. Returns whether the volume is deleted. Blocking.
     fn delete_if_given_up(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let (id, settings) = (volume.name(), self.settings.current());
         let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
@@ -196,7 +196,7 @@ impl VolumeRemover {
             && self.volumes.delete(id, may_go)?)
     }
 
-    /// Deletes a removed volume from this node, if it may go. Returns whether it is deleted. Blocking.
+    /// Deletes a removed volume from this node, if the volume may go. Returns whether the volume is deleted. Blocking.
     fn delete_here(&self, id: &VolumeName) -> CommandResult<bool> {
         let mut deleted = lock(&self.deleted);
         if let Some(volume) = self.volumes.get(id) {

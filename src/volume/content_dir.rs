@@ -1,11 +1,11 @@
 //! Where a volume keeps the content of its large files: beside its journal, or on a second disk.
 //!
-//! The link `content` in the volume's directory names the place on the second disk. While that disk is
-//! missing, the volume begins an empty store beside its journal, which [`move_content`] later adds to the
-//! real one. The marks of retained files live with the content, so a store claims only what it has.
+//! The link `content` in the volume's directory names the place on the second disk. While the second disk is missing,
+//! the volume begins an empty store beside the journal. [`move_content`] later adds this store to the store on the
+//! second disk. The marks of retained files live with the content, so a store claims only content that it has.
 //!
-//! Invariant: as long as the volume's own directory has `overlay`, it is the place in use.
-//! Threads: the one that opens the volume.
+//! Invariant: as long as the volume's own directory has `overlay`, the content is in the volume's own directory.
+//! Threads: the thread that opens the volume.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,7 +32,7 @@ pub fn locate(dir: &Path) -> PathBuf {
     }
 }
 
-/// Returns whether a volume has a place on a second disk, but cannot use it.
+/// Returns whether a volume has a place on a second disk, but cannot use the place.
 #[must_use]
 pub fn is_displaced(dir: &Path) -> bool {
     dir.join(LINK).is_symlink() && locate(dir) == dir
@@ -86,8 +86,8 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     durable::sync_dir(to)
 }
 
-/// Adds the content in a closed volume's own directory to its place on the second disk, and then deletes
-/// it. `progress` gets the bytes that were copied so far. An interrupted call can be repeated.
+/// Adds the content in a closed volume's own directory to the volume's place on the second disk, and then deletes the
+/// original. `progress` gets the bytes copied so far. An interrupted call can be repeated.
 ///
 /// # Errors
 /// Fails on an error of either disk. No content is lost.
@@ -104,7 +104,7 @@ pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<(
         for name in [OVERLAY, "aside"] {
             copy_files(&dir.join(name), &second.join(name))?;
         }
-        // The marks go first, so that this place never claims content that it has lost.
+        // The marks go first, so that the old place never claims content that is gone.
         durable::create_dirs(&moved)?;
         for name in ["away", "chunks", "aside", "cache", "adding", OVERLAY] {
             if_present(

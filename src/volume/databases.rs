@@ -1,12 +1,12 @@
 //! Treats a SQLite database in use and its journal or write-ahead log as one file.
 //!
-//! SQLite reveals itself by the bytes that it locks. While it has locks or uncommitted writes:
+//! SQLite is recognized by the bytes that it locks. While a database has locks or uncommitted writes:
 //!
-//! - Remote versions wait, so the program never sees another node's journal beside its database.
+//! - Remote versions wait, so the program never sees another node's journal beside the database.
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
-//! - Each such commit gives all files a new version, by which [`crate::model::merge::databases`] pairs them.
+//! - Each such commit gives all files a new version. [`crate::model::merge::databases`] pairs the files by version.
 //!
-//! Ordered directories need none of this. Threads: any, under the lock of the inode table.
+//! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
 
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroUsize;
@@ -28,15 +28,15 @@ use crate::base::path::VolumePath;
 use crate::base::stamp::Stamp;
 use crate::model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
 
-/// The bytes of a database that SQLite locks, as its file format states.
+/// The bytes of a database that SQLite locks, according to SQLite's file format.
 const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 /// A commit waits this long for a transaction to end. Some programs keep their lock for good.
 const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
-/// The same, for a command that waits for the commit.
+/// How long a commit waits for a transaction to end if a command waits for the commit.
 const FLUSH_PATIENCE: Duration = Duration::from_millis(500);
-/// A program that keeps writing gets this many times as long as each commit has held it up.
+/// After a commit has held a writing program up, the database rests for this multiple of the delay.
 const REST_FACTOR: u32 = 9;
-/// A node that wrote a database longer ago no longer counts as a writer.
+/// A node stops counting as a writer of a database this long after its write.
 const WRITER_MS: u64 = 24 * 3600 * 1000;
 const WRITTEN_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not 0");
 
@@ -57,7 +57,8 @@ struct OpenDatabase {
 #[derive(Debug)]
 pub struct DatabaseTable {
     open: HashMap<InodeNumber, OpenDatabase>,
-    /// The databases that this node has written, each with the latest version that it replaced from another run.
+    /// The databases that this node has written. The value is the latest version from another run that a write
+    /// replaced.
     written: LruCache<FileId, Option<Stamp>>,
 }
 
@@ -130,7 +131,7 @@ impl InodeTable {
                 .any(|it| self.is_being_written(*it))
     }
 
-    /// Returns the name of the database in use to which a name belongs.
+    /// Returns the name of a database in use, if `name` is the database or one of its sidecars.
     pub(super) fn database_at(&self, dir: InodeNumber, name: &EntryName) -> Option<EntryName> {
         if self.databases.open.is_empty() {
             return None;
@@ -156,7 +157,8 @@ impl InodeTable {
         database.is_some_and(|it| self.stale.contains(&(dir, it)))
     }
 
-    /// Returns whether SQLite would pair an inode that another node has replaced with a newer journal.
+    /// Returns whether a lock would make SQLite pair an outdated inode with a newer journal. An inode is outdated once
+    /// another node has replaced the file.
     pub fn is_outdated_database(&self, ino: InodeNumber, request: &FileLock) -> bool {
         let inode = self
             .inodes
@@ -275,8 +277,8 @@ impl InodeTable {
         *known = stamp.or(*known);
     }
 
-    /// Lets transactions begin again after a commit, and forgets the databases that are no longer in use.
-    /// Returns whether remote versions may have waited for those.
+    /// Lets transactions begin again after a commit, and forgets the databases that are no longer in use. Returns
+    /// whether remote versions may have waited for a database that is idle now.
     pub(super) fn release_databases(&mut self) -> bool {
         let (now, mut open) = (Instant::now(), std::mem::take(&mut self.databases.open));
         let (mut has_resumed, mut is_idle) = (false, false);
@@ -308,8 +310,8 @@ fn is_sqlite_lock(lock: &FileLock) -> bool {
         && LOCK_BYTES.contains(&lock.end)
 }
 
-/// Keeps new transactions from beginning, and gives the running ones a moment to end. A commit of all
-/// files must follow.
+/// Keeps new transactions from beginning, and gives running transactions a moment to end. A commit of all files must
+/// follow.
 pub(super) fn await_transactions(volume: &Volume) {
     let began = Instant::now();
     loop {
@@ -343,7 +345,7 @@ pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
     let describe = |(id, replaced): (FileId, Option<Stamp>)| {
         let record = view.state.record(src, id).ok()??;
         let place = record.name_entry()?;
-        // Two nodes can also have created the database, each as a file of its own.
+        // Two nodes can also have created the database independently, as two different files.
         let rivals = view.state.files_at(src, place.parent, &place.name).ok()?;
         let records = rivals
             .into_iter()

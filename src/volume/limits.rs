@@ -1,7 +1,7 @@
 //! Enforces a volume's quota and protection on this node's own changes. Commits of other nodes always merge.
 //!
-//! A change in a folder is checked under the lock of the inode table, before it reaches the journal. A
-//! client's commit is checked on the worker. `usage` counts the bytes, and `protection` has the other rules.
+//! A change in a folder is checked under the lock of the inode table, before the change reaches the journal. A client's
+//! commit is checked on the worker. `usage` counts the bytes, and `protection` has the other rules.
 //!
 //! Lock order: `counted`, the inode table, `meter`. Threads: any that may block.
 
@@ -19,7 +19,7 @@ use crate::base::sync::lock;
 use crate::base::volume_limits::{LimitRefusal, VolumeLimits};
 use crate::storage::git::objects::MemoryStore;
 
-/// Tells a volume what only the node knows. The methods run under locks, and must not block.
+/// Gives a volume the facts that only the node knows. The methods run under locks, and must not block.
 pub trait LimitSource: Send + Sync {
     /// Returns the limits of this moment.
     fn limits(&self) -> VolumeLimits;
@@ -36,7 +36,7 @@ pub(super) struct LimitState {
     meter: Arc<Mutex<QuotaMeter>>,
 }
 
-/// Keeps room free until the content that it is for counts by itself.
+/// Keeps room free for some content until the content counts by itself.
 #[derive(Debug)]
 pub struct QuotaReservation(Arc<Mutex<QuotaMeter>>, u64);
 

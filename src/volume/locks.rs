@@ -1,8 +1,8 @@
 //! The locks that programs hold on the files of a volume, through any of its folders.
 //!
-//! The kernel keeps locks by inode, and a version from another node is a new inode. Here the locks
-//! of a replaced inode also count for the inode that has taken over its file or its name.
-//! Threads: any, under the lock of the inode table.
+//! The kernel keeps locks by inode, and a version from another node is a new inode. Here the locks of a replaced inode
+//! also count for the successor: the inode that has taken over the file or the name. Threads: any, under the lock of
+//! the inode table.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -19,7 +19,7 @@ mod ranges;
 
 pub use ranges::{FileLock, LockFamily};
 
-/// The most ranges on one file. Each request looks at all of them.
+/// The most ranges on one file. Each request scans all ranges of the file.
 const RANGES_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
@@ -33,11 +33,11 @@ struct LockedFile {
 #[derive(Debug, Default)]
 pub struct LockTable {
     files: HashMap<InodeNumber, LockedFile>,
-    /// Those that a remote change has taken their name from.
+    /// The locked inodes that have lost their name to a remote change.
     replaced: BTreeSet<InodeNumber>,
 }
 
-/// What the end of some locks means for the caller.
+/// The effects of ending some locks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LockRelease {
     /// A lock has ended, or has become weaker.
@@ -84,7 +84,7 @@ impl LockTable {
         self.on(ino).len() < RANGES_MAX
     }
 
-    /// Takes the range of `request` from its owner.
+    /// Unlocks the range of `request` for the request's owner.
     pub fn unlock(&mut self, ino: InodeNumber, request: &FileLock) -> LockRelease {
         self.release(ino, |ranges| ranges.remove(request))
     }
@@ -127,7 +127,7 @@ impl LockTable {
     }
 }
 
-/// Returns whether programs that lock two inodes mean the same file.
+/// Returns whether two inodes count as the same file for locks.
 fn are_versions(a: &VolumeInode, b: &VolumeInode) -> bool {
     let counts = |it: &VolumeInode| !it.removed && it.lease.is_none() && it.kind == FileKind::File;
     let are_main = a.shown.role == EntryRole::Main && b.shown.role == EntryRole::Main;
@@ -160,7 +160,7 @@ impl InodeTable {
                     .zip(self.inodes.get(other))
                     .is_some_and(|(a, b)| are_versions(a, b))
         };
-        // Each mount maps its own copy of SQLite's shared memory, so only one of them may use it.
+        // Each mount maps a separate copy of SQLite's shared memory, so only one mount may use the file.
         let is_mapped = inode.is_some_and(|it| it.shown.name.as_bytes().ends_with(SHARED_MEMORY));
         let inodes = std::iter::once(ino).chain(others.into_iter().filter(is_version));
         inodes

@@ -1,8 +1,8 @@
 //! Ordered directories in a volume: which inodes need a lease, and the commits that wait for the voters.
 //!
-//! Changes in ordered directories go into commits of their own, on a second branch. Until the voters
-//! accept such a proposal, only this node's folders show it. Peers, clients and ordinary commits use
-//! the shared view, which [`super::Volume::view`] returns. `docs/dev/ordering.md` has the design.
+//! Changes in ordered directories go into separate commits, on a second branch. Until the voters accept such a
+//! proposal, only this node's folders show the changes. Peers, clients and ordinary commits use the shared view, which
+//! [`super::Volume::view`] returns. `docs/dev/ordering.md` has the design.
 //!
 //! Invariant: no ordinary commit descends from a proposal that is not accepted.
 //! Lock order: the inode table, then the board. Threads: any, under the lock of the inode table.
@@ -76,7 +76,7 @@ impl InodeTable {
         found.map(|it| it.lease)
     }
 
-    /// Returns whether a name is an ordered directory, or lies on the way to one.
+    /// Returns whether a name is an ordered directory, or a directory above an ordered directory.
     pub(crate) fn leads_to_ordered(&self, dir: InodeNumber, name: &EntryName) -> bool {
         let directories = &self.ordered.directories;
         let path = || Some(self.path_in_folder(dir)?.join(name));
@@ -84,7 +84,7 @@ impl InodeTable {
             && path().is_some_and(|path| directories.iter().any(|it| it.path.starts_with(&path)))
     }
 
-    /// Returns the path of an inode, unless the inode or a directory above it has lost its name.
+    /// Returns the path of an inode, unless the inode or an ancestor has lost its name.
     fn path_in_folder(&self, ino: InodeNumber) -> Option<VolumePath> {
         let (names, mut at) = (self.path_of(ino), ino);
         for _ in &names {
@@ -93,7 +93,7 @@ impl InodeTable {
         (at == ROOT_INO).then(|| VolumePath::from_names(&names))
     }
 
-    /// Returns the lease of the first of some files that has one.
+    /// Returns the first lease that any of the files has.
     pub(super) fn lease_of_files(&self, mut ids: impl Iterator<Item = FileId>) -> Option<LeaseId> {
         if self.ordered.directories.is_empty() {
             return None;

@@ -1,6 +1,6 @@
 //! Commits the large files that are too small for a container, such as the blocks of an IPFS store.
 //!
-//! Their chunks go into packs, and all files of a commit share one flush.
+//! The chunks of such files go into packs, and all files of a commit share one flush.
 //!
 //! Invariant: [`Volume::flush_packed`] succeeds before a head record names such a file. Threads: the
 //! worker, and recovery.
@@ -31,14 +31,14 @@ impl Volume {
         Ok(head)
     }
 
-    /// Runs the storing part of a commit. If that fails, its repetition stores the files again.
+    /// Runs the storing part of a commit. If the commit fails, the next attempt stores the files again.
     pub(super) fn with_packed<T>(&self, commit: impl FnOnce() -> T) -> T {
         let done = commit();
         lock(&self.large.unflushed).clear();
         done
     }
 
-    /// Makes the files of [`Self::store_packed`] durable, and marks them as retained.
+    /// Makes the files of [`Self::store_packed`] durable, and marks the files as retained.
     pub(super) fn flush_packed(&self) -> VolumeResult<()> {
         let files: Vec<(Oid, ChunkedFile)> = std::mem::take(&mut *lock(&self.large.unflushed));
         if files.is_empty() {

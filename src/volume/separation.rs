@@ -1,5 +1,5 @@
-//! Commits the plans of [`crate::model::merge::separate`]: finds the files to examine, and supplies their
-//! history and content.
+//! Commits the plans of [`crate::model::merge::separate`]: finds the files to examine, and supplies the files' history
+//! and content.
 //!
 //! Invariant: after a merge, the separation is committed before the inode table moves, so this
 //! node's mounts never show the joined file. Threads: the volume's, without the lock.
@@ -29,7 +29,7 @@ use crate::storage::chunk::{ChunkRef, manifest};
 use crate::storage::git::objects::{ObjectKind, ObjectStore};
 use std::collections::BTreeSet;
 
-/// Files are compared by their first bytes up to this length, and longer ones by their chunks.
+/// Files are compared by their first bytes up to this length, and longer files by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
 
 impl Volume {
@@ -44,7 +44,7 @@ impl Volume {
         let meets_here =
             |(c, l): &(&FileVersion, &FileLocation)| match (is_known(c.stamp), is_known(l.stamp)) {
                 (true, true) => false,
-                // A node that catches up does not revise what other nodes joined long ago.
+                // A node that catches up does not revise the files that other nodes joined long ago.
                 (false, false) => !(view.heads.iter())
                     .any(|h| has_seen(&h.seen, c.stamp.dot()) && has_seen(&h.seen, l.stamp.dot())),
                 _ => true,
@@ -81,7 +81,7 @@ impl Volume {
         self.commit_separation(view, plan.into_changes(), databases)
     }
 
-    /// Separates what `batch` wrote into files that another node moved while they were open.
+    /// Separates the writes of `batch` to files that another node moved while the files were open.
     pub(super) fn separate_after_commit(
         &self,
         batch: &CommitBatch,
@@ -153,7 +153,7 @@ impl Volume {
             changes.extend(self.pair_databases(view, databases)?);
         }
         let changes = &changes;
-        // The members that wrote the two files separate them too.
+        // The members that wrote the two files run the separation too.
         if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
         }
@@ -223,7 +223,7 @@ impl SeparationContext for VolumeEvidence<'_> {
     }
 
     fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool> {
-        // The writer's node has the new content, and decides when it learns of the move.
+        // The writer's node has the new content, and decides after learning of the move.
         let log = |error| tracing::debug!(%error, "cannot compare the versions of a moved file");
         self.compare(old, new, method).map_err(log).ok()
     }

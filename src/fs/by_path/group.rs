@@ -1,11 +1,11 @@
 //! Commits the single writes and deletions that wait for one volume together.
 //!
-//! One caller at a time leads. It commits its own request with those that can share the commit, answers
-//! their callers, and passes the lead on. Nobody waits for a group to fill.
+//! One caller at a time leads. The leader commits its own request together with the requests that can share the commit,
+//! answers the other callers, and passes the lead on. No caller waits for a group to fill.
 //!
-//! Invariants: the requests of a group have one author and unrelated paths, so their order makes no
-//! difference, and the refusal of one leaves the others alone. No caller is answered before the commit
-//! is durable. Threads: any that may block; the lock is a leaf.
+//! Invariants: the requests of a group have one author and unrelated paths, so the order makes no difference, and a
+//! refused request leaves the other requests alone. No caller is answered before the commit is durable. Threads: any
+//! that may block; the lock is a leaf.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::{Sender, channel};
@@ -20,13 +20,13 @@ use crate::volume::error::VolumeError;
 use crate::volume::ordered::CommitMode;
 
 const GROUP_REQUESTS_MAX: usize = 128;
-/// A longer file takes more time to store than to sync, and would delay the others.
+/// A longer file takes more time to store than to sync, and would delay the other requests.
 const GROUPED_BYTES_MAX: usize = 64 << 10;
 
-/// What a waiting caller is told.
+/// The message to a waiting caller.
 enum EditTurn {
     Lead,
-    /// The request depends on more than its path, and needs a commit of its own.
+    /// The request depends on more than its path, and needs a separate commit.
     Alone(EditRequest),
     Done(PathResult<EditOutcome>),
 }
@@ -36,7 +36,7 @@ type WaitingEdit = (EditRequest, Sender<EditTurn>);
 /// The address of a volume, and the branch of the commit.
 type QueueKey = (usize, CommitMode);
 
-/// The requests that wait for a commit. A key has an entry while one of its requests leads.
+/// The requests that wait for a commit. A key has an entry while a request with the key leads.
 #[derive(Debug, Default)]
 pub struct EditQueue {
     waiting: Mutex<HashMap<QueueKey, VecDeque<WaitingEdit>>>,
@@ -44,7 +44,7 @@ pub struct EditQueue {
     arrivals: std::sync::atomic::AtomicUsize,
 }
 
-/// Passes the lead on when it is dropped, also after a panic.
+/// Passes the lead on when dropped, also after a panic.
 struct GroupLead<'a>(&'a EditQueue, QueueKey);
 
 impl Drop for GroupLead<'_> {
@@ -75,7 +75,7 @@ fn can_share_commit(a: &EditRequest, b: &EditRequest) -> bool {
         && (groupable_change(a).zip(groupable_change(b))).is_some_and(are_unrelated)
 }
 
-/// Takes the first request, and the later ones that can share its commit.
+/// Takes the first request, and the later requests that can share the commit.
 fn take_group<T>(waiting: &mut VecDeque<(EditRequest, T)>) -> Vec<(EditRequest, T)> {
     let mut group: Vec<(EditRequest, T)> = Vec::new();
     for next in std::mem::take(waiting) {

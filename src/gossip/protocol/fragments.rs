@@ -1,4 +1,4 @@
-//! Cuts a message that exceeds the transport's largest frame into fragments, and joins them again.
+//! Cuts a message that exceeds the transport's largest frame into fragments, and joins the fragments again.
 //!
 //! A hash of the content identifies a message. When the protocol repeats a message, the fragments
 //! of all tries and all senders therefore add up, and a long message gets through a lossy link.
@@ -18,7 +18,7 @@ use crate::gossip::transport::FRAME_BYTES_MAX;
 const OVERHEAD_BYTES: usize = 52;
 /// Above this weight, the messages that have waited longest for a fragment are dropped.
 const WEIGHT_MAX: usize = 4 << 20;
-/// The weight of a fragment is its length plus this.
+/// A fragment weighs its length plus this constant.
 const FRAGMENT_WEIGHT: usize = 128;
 
 /// A part of a message. The encoded message is `head`, followed by the `bytes` of all fragments.
@@ -82,7 +82,7 @@ pub(super) struct FragmentAssembly {
 }
 
 impl FragmentAssembly {
-    /// Takes a fragment, and returns the encoded message if the fragment completes it.
+    /// Takes a fragment, and returns the encoded message if the message is now complete.
     pub(super) fn insert(&mut self, fragment: MessageFragment) -> Option<Vec<u8>> {
         if fragment.index >= fragment.count {
             return None;

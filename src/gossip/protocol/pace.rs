@@ -1,7 +1,7 @@
 //! Leaves out the heartbeats of a quiet link that would repeat the previous heartbeat.
 //!
-//! Only the two links of the ring must detect a failure quickly. The other links exist to carry
-//! broadcasts, so their heartbeats are needed only for news, and to keep the connection open.
+//! Only the two links of the ring must detect a failure quickly. The other links exist to carry broadcasts. Such a link
+//! needs heartbeats only for news, and to keep the connection open.
 //!
 //! Invariant: a heartbeat that announces, acknowledges or answers anything is sent. Pure logic.
 
@@ -34,7 +34,7 @@ struct SentHeartbeat {
 pub(super) struct LinkPace(Option<SentHeartbeat>);
 
 impl LinkPace {
-    /// Makes the next heartbeat go out, because the neighbour waits for it.
+    /// Makes the next heartbeat go out, because the neighbour waits for a heartbeat.
     pub(super) fn owe_heartbeat(&mut self) {
         self.0 = None;
     }

@@ -1,11 +1,11 @@
 //! Pings the members behind a silent ring neighbour.
 //!
-//! Only its two ring neighbours watch a member closely. If several adjacent members die at once,
-//! the inner members have no live watcher, and would be found one after the other. The probe finds
-//! them together with the outer member.
+//! Only a member's two ring neighbours watch the member closely. If several adjacent members die at once, the inner
+//! members have no live watcher, and would be found one by one. The probe finds the inner members together with the
+//! outer member.
 //!
-//! Invariant: a probe doubts members only after the silent ring neighbour has lost its place, which
-//! is normally by a doubt. Pure logic.
+//! Invariant: a probe doubts members only after the silent ring neighbour has lost its place in the ring, normally
+//! through a doubt. Pure logic.
 
 use std::net::SocketAddr;
 
@@ -28,7 +28,7 @@ struct ProbedMember {
 pub(super) struct RingProbe {
     neighbor: Option<u64>,
     members: Vec<ProbedMember>,
-    /// Members behind an earlier neighbour, each until its answer or its doubt.
+    /// Members behind an earlier neighbour. A member stays listed until it answers or is doubted.
     suspects: Vec<ProbedMember>,
 }
 
@@ -53,7 +53,7 @@ impl RingProbe {
         let pings = usize::from(neighbor.map_or(0, unanswered));
         let width = WIDTHS[pings.min(WIDTHS.len() - 1)];
         self.members.truncate(width);
-        // A member that answers watches the members behind it.
+        // A member that answers watches the next members of the ring, so the probe need not grow.
         if self.members.iter().all(|member| member.pings.is_some()) {
             let further = ring.take(width).skip(self.members.len());
             let pings = Some(0);

@@ -1,7 +1,7 @@
 //! The applications' replies to broadcasts.
 //!
-//! A reply goes directly to the author of the broadcast. The replying node repeats the reply until
-//! the author confirms it, or cannot be waiting any longer.
+//! A reply goes directly to the author of the broadcast. The replying node repeats the reply until the author confirms
+//! receipt, or cannot be waiting any longer.
 //!
 //! Invariant: the author keeps the first reply of each member.
 
@@ -19,7 +19,7 @@ use crate::gossip::router::BroadcastId;
 
 /// A node refuses further replies while its unconfirmed replies have this weight.
 const WEIGHT_MAX: usize = 16 << 20;
-/// The weight of a reply is its length plus this, which bounds the number of replies too.
+/// A reply weighs its length plus this constant, so the limit on weight also bounds the number of replies.
 const REPLY_WEIGHT: usize = 1 << 10;
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl PendingReply {
     }
 }
 
-/// The replies of this node that their receivers have not confirmed.
+/// This node's replies that await confirmation.
 #[derive(Debug, Default)]
 pub(super) struct ReplyOutbox {
     replies: BTreeMap<BroadcastId, PendingReply>,
@@ -95,7 +95,7 @@ impl GossipProtocol {
     pub(super) fn hear_reply(&mut self, (key, addr): FrameSender, reply: ApplicationReply) {
         let ApplicationReply { id, tag, body } = reply;
         if let Some(pending) = self.pending_acks.get_mut(&id) {
-            // A reply can overtake the news of its member's joining. The member will repeat it.
+            // A reply can overtake the news that the sender has joined. The sender will repeat the reply.
             let Some(record) = self.table.get(key) else {
                 return;
             };

@@ -12,7 +12,7 @@ async fn each_subscription_gets_every_event() {
     sleep(SECOND).await;
     let (first, second) = (nodes[0].subscribe(), nodes[0].subscribe());
     let waiting = tokio::spawn(second.into_stream().collect::<Vec<_>>());
-    // The queue outlives the reader from which it was cloned.
+    // The queue outlives the original reader.
     let clone = first.clone();
     drop(first);
     nodes[2].broadcast_raw("hello", "").acks(2).await.unwrap();

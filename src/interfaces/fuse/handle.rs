@@ -1,6 +1,6 @@
 //! The handles of open regular files: a kind, flags, and a number that tells two opens apart.
 //!
-//! Locks end with the handle through which they were taken. Handles of earlier releases are a kind alone.
+//! A lock ends with the handle through which the lock was taken. A handle of an earlier release holds only a kind.
 
 use std::sync::atomic::Ordering;
 
@@ -26,7 +26,7 @@ pub(super) fn is_writer(handle: u64) -> bool {
     handle & (NUMBERED | WRITER) == NUMBERED | WRITER
 }
 
-/// The reply to one open, except for the way of its I/O.
+/// The reply to one open, except for the I/O mode.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewHandle {
     bits: u64,
@@ -42,9 +42,9 @@ impl NewHandle {
 impl FuseAdapter {
     /// Numbers a handle that is opened with `open_flags`.
     ///
-    /// Only `flush` tells that a process has closed a descriptor, which ends its `fcntl` locks. That request
-    /// would slow every program down, so handles that are rarely locked do without. Their locks end with
-    /// the last descriptor.
+    /// Only `flush` reports that a process has closed a descriptor, and such a close ends the process's `fcntl` locks.
+    /// A `flush` request would slow every program down, so rarely locked handles do without. The locks of such a handle
+    /// end with the last descriptor.
     pub(super) fn new_handle(&self, ino: u64, open_flags: i32) -> NewHandle {
         let access = open_flags & libc::O_ACCMODE;
         let number = self.shared.handles.fetch_add(1, Ordering::Relaxed);

@@ -1,7 +1,8 @@
 //! Serves `flock` and `fcntl` locks, and keeps the requests that wait.
 //!
-//! A waiting request is only a list entry, so any number can wait, and a restart does not wait for them:
-//! the kernel sends them to the next process again. Threads: the adapter's, and one while requests wait.
+//! A waiting request is only a list entry, so any number can wait. A restart does not wait for such requests: the
+//! kernel sends the requests again to the next process. Threads: the adapter's, and one more thread while requests
+//! wait.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -19,7 +20,7 @@ use crate::model::lease::LeaseRefusal;
 use crate::volume::error::VolumeError;
 use crate::volume::locks::{FileLock, LockFamily};
 
-/// How often the waiting programs are checked for signals, and what each of them adds to that.
+/// How often the waiting programs are checked for signals: a base interval, and an addition per waiting request.
 const SIGNAL_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(40), Duration::from_micros(500));
 /// The longest wait for a `release` that may end a lock in the way.
@@ -63,7 +64,7 @@ struct WaitList {
 }
 
 impl WaitList {
-    /// Returns whether the owners in the way of a request wait for its own owner.
+    /// Returns whether the owners in the way of a request are waiting for the request's owner.
     fn would_deadlock(&self, request: &WaitingLock) -> bool {
         let (mut stack, mut seen) = (request.blockers.clone(), HashSet::new());
         while let Some(owner) = stack.pop() {
@@ -154,7 +155,7 @@ impl FuseAdapter {
         let mut progress = self.fs.try_lock(&mut attempt);
         if matches!(progress, Ok(LockProgress::Excluded(_))) && !matches!(reply, LockReply::Wait(_))
         {
-            // `close` returns before the node hears of it, so another worker may be ending the lock.
+            // `close` returns before the node gets the `release`, so another worker may be ending the lock.
             let _judged_as_it_is = self
                 .shared
                 .activity
@@ -173,7 +174,7 @@ impl FuseAdapter {
         }
     }
 
-    /// Answers a request, or returns it if it has to wait.
+    /// Answers a request. Returns the request instead if it has to wait.
     fn answer_lock(
         &self,
         mut request: WaitingLock,
@@ -254,7 +255,7 @@ impl FuseAdapter {
                 if waiters.has_ended.load(Ordering::SeqCst) {
                     request.reply.fail(libc::ENOTCONN);
                 } else if checks_signals && thread.has_any_signal(&mut request.has_shared_signal) {
-                    // The kernel repeats the call after the handler, if the program has asked for that.
+                    // The kernel repeats the call after the signal handler, if the program has asked for restarts.
                     request.reply.fail(libc::EINTR);
                 } else {
                     let progress = self.fs.try_lock(&mut request.attempt);

@@ -1,8 +1,8 @@
 //! Runs the requests in ordered directories under the lease, and answers once the voters have accepted.
 //!
-//! Invariant: a request takes effect and is answered within one pass of the gate, so a restart never
-//! makes the kernel repeat it. Threads: the adapter's, and two pools. The requests that wait for a lease
-//! have their own pool, so that they cannot hold up the release of a lock.
+//! Invariant: a request takes effect and is answered within one pass of the gate, so a restart never makes the kernel
+//! repeat the request. Threads: the adapter's, and two pools. The requests that wait for a lease have a separate pool,
+//! and so cannot hold up the release of a lock.
 
 use fuser::{FopenFlags, INodeNo, ReplyEmpty, ReplyEntry, Request};
 
@@ -83,7 +83,7 @@ impl FuseAdapter {
         );
     }
 
-    /// Serves a request that removes an entry, or moves one from the first directory to the second.
+    /// Serves a request that removes an entry, or moves an entry from the first directory to the second.
     pub(super) fn alter_entries(
         &self,
         (operation, req, dirs): (&'static str, &Request, [INodeNo; 2]),
@@ -160,7 +160,7 @@ impl FuseAdapter {
         })
     }
 
-    /// Answers the end of a lock. In an ordered directory, the voters must first have what was written under it.
+    /// Answers the end of a lock. In an ordered directory, the voters must first have the writes made under the lock.
     pub(super) fn finish_unlock(
         &self,
         (thread, ino): (u32, u64),
@@ -216,7 +216,7 @@ impl FuseAdapter {
         if !self.fs.is_ordered(ino) {
             return reply.ok();
         }
-        // A `flock` ends with the last descriptor, and the kernel waits for no answer to that.
+        // A `flock` ends with the last descriptor, and the kernel does not wait for the answer to `release`.
         if self.fs.reads_under_lock(ino, handle, None) {
             release.has_released = true;
             release.was_lost |= self.fs.volume().lock().locks.are_lost(ino);
@@ -230,7 +230,7 @@ impl FuseAdapter {
     }
 }
 
-/// Takes back what a reply would have handed to the kernel.
+/// Releases the lookup and the handle that a successful reply would have given to the kernel.
 fn undo_reply(fs: &VolumeFs, created: Option<u64>, wait: NameWait) {
     if let Some(ino) = created {
         if wait == NameWait::VotersWithHandle {

@@ -1,4 +1,4 @@
-//! The git-lfs locks of ordered paths. The voters keep them, so every node sees the same ones.
+//! The git-lfs locks of ordered paths. The voters keep the locks, so every node sees the same locks.
 
 use std::fmt;
 use std::sync::Arc;

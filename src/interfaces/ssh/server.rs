@@ -1,7 +1,7 @@
-//! The node's own SSH server: it accepts connections, lets clients prove a key, and starts sessions.
+//! The node's own SSH server: accepts connections, lets clients prove a key, and starts sessions.
 //!
-//! Invariants: only a verified signature authenticates. Connections, attempts, channels and the input
-//! of a channel are bounded. russh refuses all forwarding unless a handler permits it, and none does.
+//! Invariants: only a verified signature authenticates. Connections, attempts, channels and the input of a channel are
+//! bounded. russh refuses all forwarding unless a handler permits forwarding, and no handler does.
 
 use std::collections::HashMap;
 use std::io;
@@ -41,7 +41,7 @@ const ATTEMPTS_MAX: usize = 20;
 const CHANNELS_MAX: usize = 16;
 /// A client that answers none of so many keepalive messages has gone.
 const KEEPALIVE: (Duration, usize) = (Duration::from_secs(30), 10);
-/// How often an idle connection checks that its key is still valid.
+/// How often an idle connection checks that the client's key is still valid.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The input of a channel that waits for the session, beside russh's window of 2 MiB.
 const INPUT_BYTES: usize = 512 << 10;
@@ -53,7 +53,7 @@ pub(super) struct SshServer {
     strangers: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// Counts a connection among those that have proved no key, until it is dropped.
+/// Counts one connection as having proved no key, until the slot is dropped.
 struct StrangerSlot(Arc<SshServer>, IpAddr);
 
 impl StrangerSlot {
@@ -110,7 +110,7 @@ impl SshServer {
         self.listener.local_addr().ok()
     }
 
-    /// Accepts connections. Dropping the future closes them all.
+    /// Accepts connections. Dropping the future closes all connections.
     pub(super) async fn run(self: Arc<Self>, gateway: Arc<SshGateway>) {
         let (slots, mut open) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
         loop {
@@ -154,7 +154,7 @@ struct SshConnection {
 }
 
 struct OpenChannel {
-    /// The streams, until a session takes them.
+    /// The streams, until a session starts.
     idle: Option<(SessionInput, ChannelOutput)>,
     git_protocol: String,
     /// Cancelled when the channel closes or the session ends. A session reads the rest of its input.
@@ -211,8 +211,8 @@ impl ChannelOutput {
     }
 }
 
-/// Moves a channel's data into a pipe, and discards its other messages. A session that only writes
-/// would let them fill the channel's queue, which stops the whole connection.
+/// Moves a channel's data into a pipe, and discards the channel's other messages. In a session that only writes, such
+/// messages would fill the channel's queue, and a full queue stops the whole connection.
 async fn pump_input(mut channel: ChannelReadHalf, mut pipe: DuplexStream) {
     while let Some(message) = channel.wait().await {
         let _session_may_have_ended = match message {

@@ -1,4 +1,4 @@
-//! What the voters store for each ordered directory, and how an entry of their log changes it. Pure.
+//! The voters' register for each ordered directory, and the effect of each log entry on the registers. Pure.
 //!
 //! Invariants: every command is safe to apply twice or late. A fencing number is the index of the
 //! entry that granted the lease, so no number is granted twice.
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::OrderedHead;
 use crate::base::id::{LeaseId, NodeId};
 
-/// How many answers a directory keeps for repeated requests, and how many bytes of them.
+/// How many answers a directory keeps for repeated requests, and how many bytes of answers.
 pub const ANSWERS_MAX: usize = 10_000;
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// The most git-lfs locks in one directory.
 pub const PATH_LOCKS_MAX: usize = 10_000;
-/// Keeps the ids of these locks apart from the ids that a node gives its own locks.
+/// Keeps the ids of the voters' git-lfs locks apart from the ids of a node's own git-lfs locks.
 pub const FIRST_PATH_LOCK_ID: u64 = 1 << 48;
 
 /// A lease, with the fencing number under which a node holds it.
@@ -24,9 +24,9 @@ pub type FencedLease = (LeaseId, u64);
 /// The holder and the accepted state of one directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseState {
-    /// The node that was granted the lease last, unless it has given the lease back.
+    /// The node that was granted the lease last. `None` after the lease was given back.
     pub holder: Option<NodeId>,
-    /// The fencing number of that grant.
+    /// The fencing number of the latest grant.
     pub fence: u64,
     /// The index of the latest grant or renewal.
     pub renewal: u64,
@@ -63,9 +63,9 @@ pub struct PathLock {
 /// An entry of the voters' log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseCommand {
-    /// Adds a directory whose content is that of the given commits.
+    /// Adds a directory with the content of the given commits.
     Create(LeaseId, Vec<OrderedHead>),
-    /// Grants a lease, unless it has been granted or renewed since `renewal`.
+    /// Grants a lease, unless the lease has been granted or renewed since `renewal`.
     Take {
         /// The lease.
         lease: LeaseId,
@@ -74,16 +74,16 @@ pub enum LeaseCommand {
         /// The [`LeaseState::renewal`] that the node has seen.
         renewal: u64,
     },
-    /// Renews leases, and accepts a commit and answers for all of them or for none.
+    /// Renews leases, and accepts a commit and answers. Takes effect for all of the leases or for none.
     Accept {
         /// The leases.
         leases: Vec<FencedLease>,
-        /// The commit, and the nodes that have it on disk.
+        /// The commit, and the nodes that have the commit on disk.
         commit: Option<(OrderedHead, Vec<NodeId>)>,
         /// The answers to the requests in the commit.
         answers: Vec<StoredAnswer>,
     },
-    /// Passes a lease to another node, or gives it back.
+    /// Passes a lease to another node, or gives the lease back.
     HandOver(FencedLease, Option<NodeId>),
     /// Removes a directory without git-lfs locks.
     Remove(FencedLease),
@@ -105,7 +105,7 @@ pub enum LeaseOutcome {
     Stale(Vec<LeaseId>),
     /// The nodes that have the commit are no majority of the current voters.
     TooFewCopies,
-    /// The lock of the path, with its id. The nonce tells whether the command took it.
+    /// The lock of the path, with the lock's id. The nonce tells whether this command took the lock.
     Locked(u64, PathLock),
     /// The directory has too many git-lfs locks for the command.
     TooManyLocks,
@@ -128,7 +128,7 @@ impl DirectoryRegister {
     }
 
     fn accept(&mut self, head: OrderedHead) {
-        // A delayed command must not undo a later one under the same fencing number.
+        // A delayed command must not undo a later command under the same fencing number.
         let is_later = |it: &OrderedHead| it.dot.branch == head.dot.branch && it.dot > head.dot;
         if !self.state.accepted.iter().any(is_later) {
             self.state.accepted = vec![head];

@@ -1,4 +1,4 @@
-//! One node's side of one lease: who may use it, and when to get, renew or pass it on. Pure.
+//! One node's side of one lease: which requests may use the lease, and when to get, renew or pass on the lease. Pure.
 //!
 //! Times count from the start of the machine, and include sleep.
 //!
@@ -15,15 +15,15 @@ use crate::base::id::NodeId;
 const RENEW_AFTER: Duration = Duration::from_secs(3);
 /// A holder stops renewing a lease that nothing has used for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
-/// A wish outlasts its request by this long, because programs repeat a lock that has failed.
+/// A wish for the lease outlasts the request by this long, because programs repeat a failed lock.
 pub const WISH_TIME: Duration = Duration::from_secs(1);
 /// A node keeps a new lease as long as getting the lease took, within these bounds.
 const TENURE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
-/// While another node waits, programs without a lock get none for the first time of every second
-/// time. A longer delay would deadlock a program that waits for its child while it holds a lock.
+/// A pause and a period. While another node waits, a program's first lock is held back during the pause at the start of
+/// every period. A longer pause would deadlock a program that holds a lock and waits for its child.
 const LOCK_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
-/// What a node does to get a lease.
+/// A node's next step towards a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AcquisitionStep {
     /// Another node has had the lease, so this node's locks and unaccepted changes must go first.
@@ -52,7 +52,7 @@ pub fn plan_acquisition(
 /// What a lease is wanted for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeasePurpose {
-    /// A change, or a further lock of a program that holds one.
+    /// A change, or a further lock of a program that holds a lock already.
     Work,
     /// The first lock of a program.
     FirstLock,
@@ -77,7 +77,7 @@ struct HeldLease {
     phase: TenurePhase,
 }
 
-/// What the keeper of a lease has to do next.
+/// The next task of a lease's keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TenureDuty {
     /// Gets the lease.
@@ -107,7 +107,7 @@ pub struct LeaseTenure {
 }
 
 impl LeaseTenure {
-    /// Returns the fencing number, if this node holds the lease as far as it knows.
+    /// Returns the fencing number, if this node believes that it holds the lease.
     #[must_use]
     pub fn fence(&self) -> Option<u64> {
         self.held.map(|it| it.fence)
@@ -126,7 +126,7 @@ impl LeaseTenure {
         self.recall.filter(|it| now < it.1).map(|it| it.0)
     }
 
-    /// Returns whether something on this node waits for the lease, or has just done so.
+    /// Returns whether a request on this node waits for the lease, or has just stopped waiting.
     #[must_use]
     pub fn is_wanted(&self, now: Duration) -> bool {
         self.lost_locks == 0 && (!self.waiting.is_empty() || now < self.wanted_until)
@@ -186,7 +186,7 @@ impl LeaseTenure {
         });
     }
 
-    /// Lets requests in. `took` is the time that the grant and its commit needed.
+    /// Lets requests in. `took` is the time spent on getting the grant and the accepted commit.
     pub fn open(&mut self, took: Duration, now: Duration) {
         let owed_below = self.waiting.last().map_or(0, |it| it + 1);
         let kept_until = now + took.clamp(TENURE.0, TENURE.1);

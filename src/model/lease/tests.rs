@@ -1,8 +1,7 @@
 //! Checks every interleaving of two nodes, their messages, the voters' log and the clock.
 //!
-//! The model runs the real [`LeaseRegisters`], [`LeaseTenure`] and [`plan_acquisition`]. A command
-//! can be applied late, twice or never, and its answer can be lost. The voters' log is one atomic
-//! step, because openraft provides that.
+//! The model runs the real [`LeaseRegisters`], [`LeaseTenure`] and [`plan_acquisition`]. A command can be applied late,
+//! twice or never, and the answer can be lost. The voters' log is one atomic step, because openraft provides atomicity.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -39,7 +38,7 @@ struct ModelNode {
     tenure: LeaseTenure,
     writes: WriteSet,
     has_changes: bool,
-    /// The command whose answer the node waits for, and when the node sent it.
+    /// The command that awaits an answer, and when the node sent the command.
     awaited: Option<(LeaseCommand, Duration)>,
     answer: Option<LeaseOutcome>,
 }

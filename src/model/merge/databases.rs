@@ -1,8 +1,8 @@
 //! Keeps each SQLite database together with its own journal or write-ahead log after a merge.
 //!
-//! The join decides for every file by itself, so it can put one node's journal beside another node's
-//! database, which SQLite would then destroy. This module plans the ordinary changes that move such a
-//! journal beside the conflict copy of its own database. The join itself stays as it is.
+//! The join decides for every file separately, so one node's journal can end up beside another node's database. SQLite
+//! would then destroy the database. This module plans the ordinary changes that move such a journal beside the conflict
+//! copy of the journal's own database. The join itself is unchanged.
 //!
 //! Invariant: two nodes that commit the same plan produce equal content at equal names. Pure except for
 //! reading objects. Threads: any.
@@ -18,7 +18,7 @@ use crate::model::record::model::FileKind;
 use crate::model::record::{RecordResult, conflict};
 use crate::storage::git::objects::ObjectKind;
 
-/// The suffix of the index of a write-ahead log. SQLite rebuilds that file, so it holds no data.
+/// The suffix of the index of a write-ahead log. SQLite rebuilds the index, so the file holds no data.
 pub const SHARED_MEMORY: &[u8] = b"-shm";
 const SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", SHARED_MEMORY];
 
@@ -77,7 +77,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(all)
     }
 
-    /// Notes that only have such names are text. Every file of SQLite has zeros, even an encrypted one.
+    /// Tells SQLite's files from text files with similar names. Every file of SQLite contains zeros, even if encrypted.
     fn is_binary(&self, entry: &VisibleEntry) -> RecordResult<bool> {
         Ok(entry.kind == FileKind::Large
             || self
@@ -137,7 +137,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(())
     }
 
-    /// Returns the name of the database version that a sidecar belongs to, unless that is the first one.
+    /// Returns the name of the database version that a sidecar belongs to. Returns `None` for the first version.
     fn find_owner(
         &mut self,
         databases: &mut Vec<VisibleEntry>,
@@ -156,7 +156,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         else {
             return Ok(None);
         };
-        // A node commits the files of a database together, so they share a dot.
+        // A node commits the files of a database together, so the files share a dot.
         let sharing = |dots: &[Dot]| {
             databases
                 .iter()
@@ -172,7 +172,8 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         if let Some(at) = found {
             return Ok(Some(databases[at].name.clone()));
         }
-        // Older releases, uploads and recoveries commit a sidecar alone. Its commit then shows its database.
+        // Older releases, uploads and recoveries commit a sidecar alone. The state of the sidecar's commit then shows
+        // the matching database.
         let Some(commit) = self.context.find_commit(version.stamp.dot())? else {
             return Ok(None);
         };
@@ -200,7 +201,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(Some(then.name))
     }
 
-    /// Gives a second journal of the first database version a copy of that version. Returns the copy's name.
+    /// Copies the first database version for a second journal of the same version. Returns the copy's name.
     fn copy_database(
         &mut self,
         databases: &mut Vec<VisibleEntry>,
@@ -219,7 +220,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(copy.name)
     }
 
-    /// Removes the versions of an entry. Unlike a deletion, this lets another version take the name.
+    /// Removes the versions of an entry. Unlike a deletion, the removal lets another version take the name.
     fn remove(&mut self, entry: &VisibleEntry) -> RecordResult<()> {
         for id in intent::files_of(&entry.versions) {
             let dots = Vec::from_iter(
@@ -264,7 +265,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(())
     }
 
-    /// Removes the sidecars of conflict copies that their writer has replaced since.
+    /// Removes the sidecars whose conflict copy is gone, because the copy's writer has replaced that version.
     fn remove_orphans(
         &mut self,
         dirs: &[FileId],

@@ -1,8 +1,8 @@
 //! Separates two documents that the rule "moved and edited" joined into one file.
 //!
-//! One node renames `scan.pdf` to `lease.pdf` while another node writes the next document to
-//! `scan.pdf`. The join puts the new content at the new name. This module plans the ordinary
-//! changes that give each document its own name again; the join itself stays as it is.
+//! One node renames `scan.pdf` to `lease.pdf` while another node writes the next document to `scan.pdf`. The join puts
+//! the new content at the new name. This module plans the ordinary changes that give each document its own name again;
+//! the join itself is unchanged.
 //!
 //! Invariant: a plan keeps every version that the state shows, and two nodes that commit the same
 //! plan produce equal content at equal names. Pure except for reading objects. Threads: any.
@@ -24,7 +24,7 @@ use crate::model::record::model::{
 };
 use crate::model::record::state::RecordState;
 
-/// How many earlier versions are searched for the one that a previous plan separated.
+/// How many earlier versions are searched for the version that a previous plan separated.
 const EARLIER_VERSIONS_MAX: usize = 64;
 
 /// What a plan needs from the volume.
@@ -47,7 +47,7 @@ struct MoveWriteRace<'a> {
     record: &'a Record,
     written: &'a FileVersion,
     moved: &'a FileLocation,
-    /// The file as the author of the move saw it.
+    /// The file in the state of the move's commit.
     at_move: Record,
     /// The place at which the writer expects the written content.
     writer_place: FileLocation,
@@ -126,7 +126,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         if self.is_same_place(&writer_place, moved)? {
             return Ok(false);
         }
-        // Recreating a file asserts its place again, so that place survives the move.
+        // Recreating a file asserts the file's place again, so the place survives the move.
         let method = match writer_place.prev.is_none() && record.location.contains(&writer_place) {
             true => WriteMethod::Recreated,
             false => WriteMethod::Overwritten,
@@ -143,7 +143,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         let new = (written.kind, written.blob);
         match self.context.is_edit(old, new, method) {
             Some(false) => self.separate(&race, old)?,
-            // An editor's save is no rename, and must not undo one.
+            // An editor's save is no rename, and must not undo a rename.
             Some(true) if hides_move => self.repeat_move(&race),
             _ => return Ok(false),
         }
@@ -175,8 +175,8 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         let new = (written.kind, written.blob);
         let mut differs =
             |old| self.context.is_edit(old, new, WriteMethod::Overwritten) == Some(false);
-        // A database that stays open drifts away from the moved version in small steps, and stays
-        // one document. A second version means that an earlier plan has restored the moved one.
+        // A database that stays open drifts away from the moved version in small steps, and stays one document. A
+        // second version means that an earlier plan has restored the moved version.
         let is_replaced = record.content.len() > 1 || differs((opened.kind, opened.blob));
         if !is_replaced || !differs(old) {
             return Ok(());
@@ -201,7 +201,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         self.separate(&race, old)
     }
 
-    /// Gives the written content a file of its own, and the moved file its `old` content.
+    /// Gives the written content a separate file, and restores the `old` content of the moved file.
     fn separate(&mut self, race: &MoveWriteRace<'_>, old: TypedBlob) -> RecordResult<()> {
         self.place_written(race)?;
         let (id, base) = (race.record.id, vec![race.written.stamp.dot()]);
@@ -326,7 +326,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     fn has_seen(&mut self, commit: Stamp, other: Stamp) -> RecordResult<bool> {
-        // A commit is later than all commits it has seen, which saves the walk to an old commit.
+        // A commit is later than all its ancestors. Comparing the stamps saves the walk to an old commit.
         if commit < other {
             return Ok(false);
         }

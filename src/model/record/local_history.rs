@@ -1,7 +1,7 @@
-//! The history that this node keeps although a cut has removed it from the replicated history.
+//! The history that a cut has removed from the replicated history, but that this node still keeps.
 //!
-//! The file `cellfs-local-history` in the repository names that history. Neither git clients nor
-//! other members see it. Threads: any that may block.
+//! The file `cellfs-local-history` in the repository names the local history. Neither git clients nor other members see
+//! the local history. Threads: any that may block.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ const FILE_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalHistory {
-    /// The record commits from which all others can be reached.
+    /// The record commits from which the other kept commits can be reached.
     #[serde(with = "oid_list")]
     pub tips: Vec<Oid>,
     /// The record commit with the earliest stamp.
@@ -28,7 +28,7 @@ pub struct LocalHistory {
     pub oldest: Option<Oid>,
     /// The number of record commits, without the snapshots.
     pub commits: u64,
-    /// The earlier states that stay, besides those that the cut keeps.
+    /// The earlier states that stay, besides the states that the cut keeps.
     pub snapshots: Vec<KeptSnapshot>,
     /// The notes of the purges whose path has versions here that no purge has listed.
     #[serde(with = "oid_list")]

@@ -1,10 +1,10 @@
-//! Keeps few links in a large cell, and makes the others when a request needs them.
+//! Keeps few links in a large cell, and dials the other members on demand.
 //!
-//! A member is *available* if the gossiped links lead to it and no dial has failed since its last link. To the rest of
-//! the node, such a member is connected.
+//! A member is *available* if the gossiped links lead to the member and no dial has failed since the last link to the
+//! member. To the rest of the node, an available member is connected.
 //!
-//! Invariant: no request is cut off. The dialler of an idle link stops using it and tells the peer, which does the
-//! same and closes the link after its last request. Lock order: the plan before the links. Task: one job.
+//! Invariant: no request is cut off. The dialler of an idle link stops using the link and tells the peer. The peer also
+//! stops, and closes the link after the last request. Lock order: the plan before the links. Task: one job.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,7 @@ use crate::base::{clock, jobs, timeouts};
 
 /// Gathers the changes for one plan.
 const PLAN_DELAY: Duration = Duration::from_millis(200);
-/// Work that grows with the cell waits this long for each member, so that its share of the time does not grow.
+/// Work that grows with the cell waits this long per member, so that the work's share of the time does not grow.
 const GATHERING_PER_MEMBER: Duration = Duration::from_millis(5);
 /// The longest time between two plans.
 const PLAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ const RETRIED_MAX: usize = 4;
 /// The members that reach each other make one dial to the rest in this time, all together.
 const PROBE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Whom a node of a large cell dials, and whom it could dial.
+/// The members that a node of a large cell dials, and the members that the node could dial.
 #[derive(Default)]
 struct LinkPlan {
     is_large: bool,
@@ -55,7 +55,7 @@ struct LinkPlan {
     available: BTreeSet<NodeId>,
     /// The members whose last link has broken, or whose last dial has failed.
     failed: BTreeSet<NodeId>,
-    /// The latest members whose links broke. One of those may have been the only way to another site.
+    /// The latest members whose links broke. Such a member may have been the only way to another site.
     lost: VecDeque<NodeId>,
     /// When each member was last needed.
     demanded: BTreeMap<NodeId, Instant>,
@@ -65,7 +65,7 @@ struct LinkPlan {
 #[derive(Default)]
 pub(super) struct DemandState {
     plan: Mutex<LinkPlan>,
-    /// Signals that a member gossips other links.
+    /// Signals that a member's gossiped links have changed.
     pub(super) lists_changed: Notify,
 }
 
@@ -74,12 +74,12 @@ impl DemandState {
         lock(&self.plan).is_large
     }
 
-    /// Returns how long to gather changes before a pass over all members. That is zero in a small cell.
+    /// Returns how long to gather changes before a pass over all members. The time is zero in a small cell.
     pub(super) fn gathering_time(&self) -> Duration {
         lock(&self.plan).gathering_time
     }
 
-    /// Returns whether a member is to be dialled if it has no link.
+    /// Returns whether a member is to be dialled when no link exists.
     pub(super) fn wants(&self, node: NodeId) -> bool {
         let plan = lock(&self.plan);
         !plan.is_large || plan.wanted.contains(&node) || plan.demanded.contains_key(&node)
@@ -99,7 +99,7 @@ impl DemandState {
         lock(&self.plan).available.clone()
     }
 
-    /// Takes a new link. If it is the only one, the failed dials were due to this node's own outage.
+    /// Records a new link. If no other link exists, the failed dials were due to this node's own outage.
     pub(super) fn note_link(&self, node: NodeId, is_only_link: bool) {
         let mut plan = lock(&self.plan);
         if is_only_link {
@@ -150,14 +150,14 @@ pub(super) async fn reach(core: &PeerContext, node: NodeId) -> Option<Arc<PeerLi
     }
 }
 
-/// Stops using a link that the peer no longer needs, and closes it after the last request.
+/// Stops using a link that the peer no longer needs, and closes the link after the last request.
 pub(super) fn finish_link(core: &PeerContext, link: &Arc<PeerLink>) {
     set_aside(core, &mut lock(&core.demand.plan), link);
     close_when_quiet(link, CloseReason::Done);
 }
 
-/// Ends the one of two connections to the same process that is not the member's link. Returns whether it stays open
-/// for its last requests: in a large cell, two nodes often dial each other because both have some.
+/// Ends a second connection to the same process, which is not the member's link. Returns whether the connection stays
+/// open for its last requests: in a large cell, two nodes often dial each other because both have requests.
 pub(super) fn finish_duplicate(core: &PeerContext, link: &Arc<PeerLink>) -> bool {
     let is_same_process = core.link(link.node).is_some_and(|it| it.boot == link.boot);
     let lingers = is_same_process && link.knows_routes && core.demand.is_large();
@@ -207,8 +207,8 @@ pub(super) async fn keep_planning(core: Arc<PeerContext>) {
     }
 }
 
-/// Makes a plan, and acts on it. `last_probe` is when the node last tried a member that no link leads to.
-/// Returns whether the plan is settled, so that time alone changes nothing.
+/// Makes a plan, and acts on the plan. `last_probe` is when the node last tried a member that no link leads to. Returns
+/// whether the plan is settled, so that time alone changes nothing.
 pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool {
     let mut others: Vec<NodeId> = core.with_log(|log| log.members().collect());
     let is_large = others.len() > core.config.small_cell_members_max;
@@ -222,7 +222,7 @@ pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
         mesh::follow_links(HopId::of(link.node), &lists, &mut unreached);
     }
     let is_reached = |node: &NodeId| !unreached.contains(&HopId::of(*node));
-    // An older release gossips no links, and expects one to every member.
+    // An older release gossips no links, and expects a link to every member.
     let (mut old, mut dialable) = (Vec::new(), Vec::new());
     for node in others.iter().filter(|it| !core.addrs_of(**it).is_empty()) {
         let is_old =
@@ -257,7 +257,7 @@ pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
     let weight = u32::try_from(others.len()).unwrap_or(u32::MAX) * u32::from(is_large);
     plan.gathering_time = GATHERING_PER_MEMBER * weight;
 
-    // A cell that has just become small dials everyone, and reports each link by itself.
+    // A cell that has just become small dials every member, and reports each link separately.
     let is_available = |node: &NodeId| is_large && is_reached(node) && !core.is_blocked(*node);
     let available: BTreeSet<NodeId> = answering.into_iter().filter(is_available).collect();
     for &node in available.symmetric_difference(&plan.available) {
@@ -282,7 +282,7 @@ pub(super) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
     is_settled
 }
 
-/// Gives up the unwanted idle links that this node has dialled, unless one is the only way to its member.
+/// Gives up the unwanted idle links that this node has dialled. A link stays if no other way leads to its member.
 fn give_up_idle_links(
     core: &PeerContext,
     plan: &mut LinkPlan,

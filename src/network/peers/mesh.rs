@@ -1,7 +1,7 @@
-//! The shape of a cell: which links a node keeps, and whom the gossiped links lead to. Pure.
+//! The shape of a cell: which links a node keeps, and which members the gossiped links lead to. Pure.
 //!
-//! A large cell orders its members on several rings, each by another hash, and links the neighbours on each ring.
-//! A new member thus moves only one link for each ring, and a few links lead from any member to any other.
+//! A large cell orders the members on several rings, each ring by a different hash, and links the neighbours on each
+//! ring. A new member thus moves only one link per ring, and a few links connect any two members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,16 @@ use crate::gossip::hash::hash_numbers;
 
 /// A cell with more members keeps only the links on the rings.
 pub(super) const SMALL_CELL_MEMBERS_MAX: usize = 32;
-/// If 30 % of the members fail at once, one in 15,000 loses the links on all rings.
+/// If 30 % of the members fail at once, one member in 15,000 loses the links on all rings.
 const RINGS: u64 = 4;
 /// The most members that one gossiped value can list.
 const LISTED_MAX: usize = (STATE_VALUE_BYTES_MAX - 2) * 3 / 4 / HOP_BYTES;
 
-/// The direct links of a member, as it gossips them.
+/// The direct links of a member, in gossiped form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LinkList {
     pub(super) forwards: bool,
-    /// Whether `hops` are the members without a link. That list is empty in a full mesh.
+    /// Whether `hops` are the members without a link. An inverted list is empty in a full mesh.
     is_inverted: bool,
     hops: BTreeSet<HopId>,
 }
@@ -60,7 +60,7 @@ impl LinkList {
         self.hops.contains(&member) != self.is_inverted
     }
 
-    /// Removes the linked members from `members`, and returns them.
+    /// Removes the linked members from `members`, and returns the removed members.
     pub(super) fn take_linked(&self, members: &mut BTreeSet<HopId>) -> Vec<HopId> {
         let mut linked: Vec<HopId> = match self.is_inverted {
             true => members.difference(&self.hops).copied().collect(),
@@ -82,7 +82,7 @@ pub(super) fn choose_neighbours(me: NodeId, candidates: &[NodeId]) -> BTreeSet<N
     nearest.map(|it| it.1).collect()
 }
 
-/// Returns up to `count` members, so that successive turns go round all of them.
+/// Returns up to `count` members, so that successive turns go round all members.
 pub(super) fn take_turn(members: &[NodeId], count: usize, turn: u64) -> Vec<NodeId> {
     let first = turn
         .wrapping_mul(count as u64)
@@ -94,7 +94,7 @@ pub(super) fn take_turn(members: &[NodeId], count: usize, turn: u64) -> Vec<Node
 
 /// Removes `start` from `unreached`, with every member that gossiped links lead to from there.
 ///
-/// The list of a dead member is outdated, but no living member leads to it for long.
+/// The list of a dead member is outdated, but the links of living members soon stop leading to the dead member.
 pub(super) fn follow_links(
     start: HopId,
     lists: &BTreeMap<HopId, LinkList>,

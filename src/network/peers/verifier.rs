@@ -1,4 +1,4 @@
-//! Ticket verifiers, which let any member check a ticket while its issuer is down.
+//! Ticket verifiers, which let any member check a ticket while the issuer is down.
 //!
 //! A verifier holds a public key derived from the token, never the token. A member that is
 //! removed from the cell therefore cannot come back with another member's ticket. The issuer
@@ -14,9 +14,9 @@ use super::wire;
 use crate::base::id::NodeId;
 use crate::network::replicated_set::ReplicatedSet;
 
-/// The most verifiers that a node keeps. Those that expire first are dropped first.
+/// The most verifiers that a node keeps. The verifiers that expire first are dropped first.
 const VERIFIERS_MAX: usize = 4096;
-/// An expired verifier stays this long, so that a joiner learns that its ticket has expired.
+/// An expired verifier stays this long, so that a joiner learns that the ticket has expired.
 const KEEP_EXPIRED_S: u64 = 24 * 3600;
 
 /// The public facts of a ticket.
@@ -43,8 +43,8 @@ impl TicketTerms {
         }
     }
 
-    /// The serial of every certificate that this ticket grants: 48 bits identify the ticket, and
-    /// the low 16 bits hold its number of uses. The membership log thereby counts the uses.
+    /// The serial of every certificate that this ticket grants: 48 bits identify the ticket, and the low 16 bits hold
+    /// the ticket's number of uses. The membership log thereby counts the uses.
     pub(crate) fn serial(&self) -> u64 {
         (short_id(&self.name) << 16) | u64::from(self.uses & 0xffff)
     }
@@ -96,7 +96,7 @@ impl VerifierSet {
         self.0.get(name).map(|verifier| verifier.terms)
     }
 
-    /// Adds verifiers and drops outdated ones. Returns whether the set changed.
+    /// Adds verifiers and drops outdated verifiers. Returns whether the set changed.
     pub(crate) fn merge(&mut self, verifiers: Vec<TicketVerifier>, now_s: u64) -> bool {
         let before = self.ids();
         for verifier in verifiers {

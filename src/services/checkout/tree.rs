@@ -1,7 +1,7 @@
 //! Makes the directory of one volume in the checkout equal to the volume's view.
 //!
-//! The unit of work is one path: its entry on disk is compared with the view, and corrected. A change of
-//! the view names the paths. A start, or a change too large to list, visits all of them.
+//! The unit of work is one path: the entry on disk is compared with the view, and corrected. A change of the view names
+//! the paths. A start, or a change too large to list, visits all paths.
 //!
 //! Invariant: no symbolic link is followed, so nothing outside the directory changes. All methods block.
 
@@ -32,13 +32,14 @@ use crate::volume::view::View;
 pub(super) struct VolumeCheckout {
     volume: Arc<Volume>,
     history: VolumeHistory,
-    /// The view that the files show, except for those in `waiting` and `failed`.
+    /// The view that the files show, except for the paths in `waiting` and `failed`.
     shown: Option<(View, VolumeSnapshot)>,
     /// The large files that are to be copied.
     waiting: BTreeSet<VolumePath>,
-    /// The last copy. The next one comes after it, so a file that keeps changing starves no other.
+    /// The path of the last copy. The next copy takes a later path, so a file that keeps changing starves no other
+    /// file.
     last_copy: VolumePath,
-    /// The paths that are outdated, perhaps with everything below them, and the causes.
+    /// The outdated paths, with the causes. Everything below such a path may be outdated too.
     failed: BTreeMap<VolumePath, String>,
 }
 
@@ -78,7 +79,7 @@ impl VolumeCheckout {
         stop: &CancellationToken,
     ) {
         let view = self.volume.view();
-        // Each path comes with whether everything below it is visited too.
+        // The flag says whether everything below the path is visited too.
         let mut due: BTreeMap<VolumePath, bool> = match &self.shown {
             Some((old, _)) if old.state == view.state => BTreeMap::new(),
             Some((old, _)) if !old.heads.is_empty() => self.list_changes(old, &view),
@@ -154,7 +155,7 @@ impl VolumeCheckout {
         DiskEntry::find(trail.locate(root, &whole)?)
     }
 
-    /// Corrects one path. Returns the names below it that are to be visited.
+    /// Corrects one path. Returns the names below the path that are to be visited.
     fn visit(
         &mut self,
         out: &mut CheckoutDirectory,
@@ -164,7 +165,7 @@ impl VolumeCheckout {
         let (wanted, root) = (self.find(path)?, out.root.clone());
         let mut found = match self.locate(&root, trail, path) {
             Err(error) if is_missing_directory(&error) => {
-                // Somebody has removed a directory of the checkout, or the view has none there.
+                // A directory of the checkout was removed from outside, or the view has no directory there.
                 let names = path.names();
                 let parent = VolumePath::from_names(&names[..names.len().saturating_sub(1)]);
                 self.failed.remove(path);

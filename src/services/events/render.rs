@@ -30,10 +30,10 @@ const LIST_BYTES_MAX: usize = 700 << 10;
 const PAGE_BYTES: usize = 200 << 10;
 /// A page ends after this time, so that other readers get their turn.
 const PAGE_TIME: Duration = Duration::from_millis(100);
-/// Consecutive entries share their states, and merging one again is costly.
+/// Consecutive entries share their states, and merging a state again is costly.
 const CACHED_VIEWS: usize = 4;
 
-/// Renders entries that follow `cursor`: at least one, and all that fit.
+/// Renders the entries after `cursor`: at least one entry, and as many more as fit.
 pub(crate) fn render_page(
     service: &EventService,
     query: &EventQuery,
@@ -63,7 +63,7 @@ pub(crate) fn render_page(
     EventPage { events, cursor }
 }
 
-/// Renders an entry that need not be in the log, with the time of its version.
+/// Renders an entry that need not be in the log. Also returns the time of the entry's version.
 pub(super) fn render_entry(
     service: &EventService,
     query: &EventQuery,
@@ -79,7 +79,7 @@ fn json_size(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len() + 1)
 }
 
-/// Collects items while `room` bytes remain, and sets `truncated` if one is left out.
+/// Collects items while `room` bytes remain, and sets `truncated` if an item is left out.
 fn take_fitting<T: Serialize>(
     items: impl IntoIterator<Item = T>,
     room: &mut usize,
@@ -174,12 +174,12 @@ impl<'a> EventRenderer<'a> {
         }
         let (ids, current) = (heads.ids(), volume.view());
         let is_current = current.heads.iter().map(|head| &head.id).eq(&ids);
-        // A volume that waits for disk space shows changes beyond its heads.
+        // A volume that waits for disk space shows changes beyond the heads.
         let view = match is_current && !volume.is_waiting_for_space() {
             true => current,
             false => volume.view_of(&ids)?,
         };
-        // The empty view is not cached, because all volumes have the same key for it.
+        // The empty view is not cached, because the empty view has the same key in every volume.
         if !ids.is_empty() {
             self.views.push_front((heads.clone(), view.clone()));
             self.views.truncate(CACHED_VIEWS);

@@ -1,6 +1,6 @@
 //! Finds the current content that too few reachable nodes have, for the health check.
 //!
-//! A search has a time limit, and the next search goes on where it ended. Threads: the runtime.
+//! A search has a time limit, and the next search goes on where the previous search ended. Threads: the runtime.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub(crate) struct VolumeAvailability {
 }
 
 impl VolumeAvailability {
-    /// To a node that relies on this one, content that cannot be listed is unavailable.
+    /// To another node that relies on this node, content that cannot be listed is unavailable.
     pub(super) fn for_other_node(&self) -> Option<(u64, String)> {
         let failure = self.failure.clone().map(|why| (1, why));
         failure.or_else(|| self.unavailable.clone())
@@ -73,11 +73,11 @@ impl VolumeAvailability {
 
 type SearchOutcome = BTreeMap<VolumeName, VolumeAvailability>;
 
-/// What the searches have found out.
+/// The results of the searches.
 #[derive(Debug, Default)]
 pub(crate) struct SearchMemory {
     searches: BTreeMap<VolumeName, CopySearch<ContentName>>,
-    /// The last outcome, until when it holds, and the members that were connected.
+    /// The last outcome, the end of the outcome's validity, and the members that were connected.
     last: Option<(SearchOutcome, Instant, Vec<NodeId>)>,
 }
 
@@ -102,7 +102,7 @@ impl AvailabilityCheck {
             return Ok(outcome.clone());
         }
         let (mut outcome, mut listing_time) = (SearchOutcome::new(), Duration::ZERO);
-        // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+        // Until the recovery is stored, a volume has a view whose commits are not on the disk.
         for volume in self
             .volumes
             .all()
@@ -156,7 +156,7 @@ impl AvailabilityCheck {
             .begin(lacking.keys().copied(), connected)
             .chunks(BATCH_SIZE)
         {
-            // One silent member must not hide the answers of the others.
+            // One silent member must not hide the answers of the other members.
             let asks = connected.iter().map(|peer| async move {
                 let peer = [*peer];
                 let asking = self.holdings.ask_members(volume, (batch, false), &peer);

@@ -1,8 +1,8 @@
-//! One pass of a handover: the commits of each volume, then its large content.
+//! One pass of a handover: the commits of each volume, then the volume's large content.
 //!
-//! The promises come from the promise machine, like those for any dropped copy. Content stays on
-//! the disk as a cache. Invariant: a pass is complete only if it has found nothing to do, so writes
-//! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
+//! The promises come from the promise machine, as for any dropped copy. Content stays on the disk as a cache.
+//! Invariant: only a pass that has found nothing to do is complete, so writes during a pass are not overlooked.
+//! Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,13 +53,13 @@ const FILES_AT_ONCE: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a pass asks for the promises for one piece of content.
 const PROMISE_ATTEMPTS: u32 = 4;
-/// Earlier releases gossip their heads before a sync that takes up to this long. They also leave
-/// this soon after another node has said that it has a copy.
+/// An earlier release gossips its heads before a sync that takes up to this long. A node of an earlier release also
+/// leaves this soon after another node has reported a copy.
 const OLD_RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// The pieces of content that a sentence names, and the sentences in a report.
 const EXAMPLES_MAX: usize = 3;
 const OBSTACLES_MAX: usize = 8;
-/// A command counts as waiting for this long after its last question.
+/// A command counts as waiting for this long after the command's last question.
 const AWAITED_TIME: Duration = Duration::from_secs(60);
 
 /// Gives this node's content to other members.
@@ -82,7 +82,7 @@ pub(crate) struct ContentGiver {
 /// The node's state for its handover.
 #[derive(Debug, Default)]
 pub(crate) struct HandoverState {
-    /// Set when `cellfs node leave` begins. A copy may have rotted since a drain got its promise.
+    /// Set when `cellfs node leave` begins. A copy may have rotted since a drain got the promise for the copy.
     pub(super) needs_new_promises: AtomicBool,
     pub(super) wake: Notify,
     /// When a command last asked for the state.
@@ -96,7 +96,7 @@ impl HandoverState {
     }
 }
 
-/// Why something stays, and whether the cause may pass without anybody's help.
+/// Why something stays on this node, and whether the cause may pass by itself.
 type PassObstacle = (String, bool);
 
 /// A copy on this node that other members have not promised to keep.
@@ -117,7 +117,7 @@ struct HandoverPass<'a> {
     handed: &'a Mutex<HandedCopies>,
     /// When anything last moved, and each member's count of received bytes.
     activity: Mutex<(Instant, BTreeMap<NodeId, u64>)>,
-    /// For each obstacle, how much it holds up, and the first examples.
+    /// For each obstacle, the number of items held up, and the first examples.
     obstacles: Mutex<BTreeMap<PassObstacle, (u64, Vec<String>)>>,
 }
 
@@ -363,7 +363,7 @@ impl HandoverPass<'_> {
                 .ask_members(volume, (&names, false), &connected);
             let mut files: Vec<Vec<_>> = Vec::new();
             for (copy, answers) in batch.iter().zip(answers.await) {
-                // The versions of a file go one by one, so that each needs only the chunks that differ.
+                // The versions of a file go one by one, so that a version needs only the chunks that differ.
                 let file = copy.item.file.map(|it| it.0);
                 let later = std::mem::replace(&mut base, file.zip(Some(copy.head)));
                 let later = later.filter(|it| Some(it.0) == file).map(|it| it.1);
@@ -405,7 +405,7 @@ impl HandoverPass<'_> {
         }
     }
 
-    /// `base` is the next newer version, and `keepers` have it. Returns who was asked to keep this one.
+    /// `base` is the next newer version, and `keepers` have `base`. Returns the members that were asked to keep `copy`.
     async fn hand_over_copy(
         &self,
         volume: &Arc<Volume>,
@@ -427,7 +427,7 @@ impl HandoverPass<'_> {
             let why = "its release does not fetch such content, so upgrade it";
             refusals.extend(old.map(|it| (it.0, why.to_owned())));
         }
-        // The placement gives copies with a number away too, with the same promises.
+        // The placement also gives away the copies that count for a number of copies, with the same promises.
         while copy.owners.is_none() || volume.is_retained(&copy.head) {
             if !node.roles.is_going() {
                 return Err(("the handover was cancelled".to_owned(), true));
@@ -480,7 +480,7 @@ impl HandoverPass<'_> {
         Ok(Vec::new())
     }
 
-    /// Returns the member's reason if it refuses.
+    /// Returns the reason if the member refuses.
     async fn make_offer(
         &self,
         peer: NodeId,
@@ -490,7 +490,7 @@ impl HandoverPass<'_> {
             Ok(TakeAnswer::Refused(why)) => return Ok(Some(why)),
             Ok(TakeAnswer::Kept) => {}
             Ok(TakeAnswer::Fetching(count)) => self.observe_count(peer, count),
-            // An earlier release fetches only what its own rules keep, so all that helps is waiting.
+            // An earlier release fetches only the content that its own rules keep, so only waiting helps.
             Err(_) => sleep(RETRY_PAUSE * 4).await,
         }
         self.check_activity(peer).map(|()| None)
@@ -554,7 +554,7 @@ impl HandoverPass<'_> {
 /// The copies for which other members have given their promises.
 #[derive(Debug, Default)]
 pub(super) struct HandedCopies {
-    /// The members at that time. When one of them goes, its promises are worth nothing.
+    /// The members at the time of the promises. The promises of a member that goes are worth nothing.
     members: Vec<NodeId>,
     heads: HashSet<(VolumeName, Oid)>,
     /// The members that have verified their git objects of a volume.
@@ -562,7 +562,7 @@ pub(super) struct HandedCopies {
 }
 
 impl ContentGiver {
-    /// Runs a pass and publishes its end. Returns the time that listing the content took.
+    /// Runs a pass and publishes the result. Returns the time that listing the content took.
     pub(super) async fn run_pass(self: &Arc<Self>, handed: &Mutex<HandedCopies>) -> Duration {
         let pass = HandoverPass {
             service: self,
@@ -594,9 +594,9 @@ impl ContentGiver {
         listing_time
     }
 
-    /// Lists the copies that may be the last ones, or count for a number of copies. Blocking.
+    /// Lists the copies that may be the last in the cell, or that count for a number of copies. Blocking.
     fn list_held_copies(&self, volume: &Arc<Volume>) -> CommandResult<Vec<HeldCopy>> {
-        // A flush also commits files that may be about to become local, so it needs a command.
+        // A flush also commits files that may be about to become local, so the flush needs a waiting command.
         if self.state.is_awaited() {
             (volume.flush_path(&VolumePath::default()))?;
         }

@@ -1,4 +1,4 @@
-//! The reports on a node that goes, and the reasons that it gives to the health check.
+//! The reports on a departing node, and the reasons that a node gives to the health check.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use super::rules::PassEnd;
 pub struct HandoverProgress {
     /// The pieces of content that other members have not promised to keep yet.
     pub files: u64,
-    /// The bytes of those.
+    /// The total bytes of the pieces in `files`.
     pub bytes: u64,
     /// The volumes whose commits no other member has confirmed yet.
     pub volumes: u64,
@@ -18,7 +18,7 @@ pub struct HandoverProgress {
     pub obstacles: Vec<String>,
 }
 
-/// What the cell loses if a node goes now.
+/// The content that the cell loses if a node goes now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LossReport {
@@ -35,10 +35,10 @@ pub struct LossReport {
 }
 
 impl LossReport {
-    /// The most lines in a report. With the longest paths they fit one response.
+    /// The most lines in a report. Even with the longest paths, the lines fit one response.
     const LINES_MAX: usize = 100;
 
-    /// Adds a line, or counts it if the report is full.
+    /// Adds a line. If the report is full, only counts the line.
     pub fn add(&mut self, line: impl FnOnce() -> String) {
         match self.lost.len() < Self::LINES_MAX {
             true => self.lost.push(line()),
@@ -87,7 +87,7 @@ pub struct HealthReason {
 #[serde(default)]
 pub(crate) struct HandoverStatus {
     pub(super) passes_begun: u64,
-    /// The number and the end of the latest pass. Progress in the next pass makes it `Advanced`.
+    /// The number and the end of the latest pass. Progress in the next pass changes the end to `Advanced`.
     pub(super) finished: Option<(u64, PassEnd)>,
     pub(super) progress: HandoverProgress,
 }

@@ -1,7 +1,7 @@
 //! The questions about content that members ask each other.
 //!
-//! An answer can take long, so the member sends heartbeats while it works. Release 0.1.0 refuses all of
-//! these requests.
+//! An answer can take long, so the answering member sends heartbeats meanwhile. Release 0.1.0 refuses all requests of
+//! this module.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const ANSWERED_MAX: usize = 128;
 /// The most pieces of content in one question.
 pub(crate) const BATCH_MAX: usize = 1024;
 
-/// Identifies content to a member that may lack its manifest, or the entry for its SHA-256.
+/// Identifies content to a member that may lack the manifest, or the entry for the SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ContentName {
     pub(crate) sha256: [u8; 32],
@@ -50,7 +50,7 @@ impl ContentName {
 pub(super) struct HoldingsRequest {
     pub(super) volume: VolumeName,
     pub(super) contents: Vec<ContentName>,
-    /// Whether the member is to read its copies first, and to retain those that are intact.
+    /// Whether the member is to read its copies first, and to retain the intact copies.
     pub(super) verifies: bool,
 }
 
@@ -71,7 +71,7 @@ impl PeerRequest for TakeOffer {
     const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-/// Asks the member to copy the catalog of objects, and what it has of these heads.
+/// Asks the member to copy the catalog of objects, and to report whether it has these heads.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CommitsRequest {
     pub(super) volume: VolumeName,
@@ -100,7 +100,7 @@ impl PeerRequest for HandoverRequest {
     const SERVED_MAX: usize = ANSWERED_MAX;
 }
 
-/// Asks what only the given node has: in one volume, or in all that the member has.
+/// Asks for the content that only the given node has: in one volume, or in all volumes of the member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct LossesRequest(pub(super) NodeId, pub(super) Option<VolumeName>);
 
@@ -134,7 +134,7 @@ pub(crate) struct TakeOffer {
     /// A later version of the same file, which shares chunks with the content.
     pub(crate) base: Option<[u8; 20]>,
     pub(crate) is_current: bool,
-    /// Whether the content waits for a commit that names it.
+    /// Whether no commit names the content yet.
     pub(crate) is_upload: bool,
 }
 
@@ -149,7 +149,7 @@ pub(crate) enum TakeAnswer {
     Refused(String),
 }
 
-/// What a member has of the commits of a node that goes.
+/// A member's progress with the commits of a departing node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CommitHolding {
     /// The commits and the catalog of objects are on the member's disk.

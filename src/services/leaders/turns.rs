@@ -1,9 +1,9 @@
 //! Decides whose turn it is to judge a path. Pure.
 //!
-//! A node opens a turn, and judges once every reachable host has granted it. A host refuses while it
-//! judges an overlapping path itself, or has an older turn for one. Tickets come from a logical clock,
-//! so the oldest turn always proceeds. This is the mutual exclusion of Ricart and Agrawala, with
-//! repeated questions in place of deferred answers.
+//! A node opens a turn, and judges once every reachable host has granted the turn. A host refuses while it judges an
+//! overlapping path itself, or has an older turn for an overlapping path. Tickets come from a logical clock, so the
+//! oldest turn always proceeds. The algorithm is the mutual exclusion of Ricart and Agrawala, with repeated questions
+//! in place of deferred answers.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use crate::base::path::VolumePath;
 #[cfg(test)]
 mod tests;
 
-/// A member's ticket cannot push the clock beyond this, so the clock never overflows.
+/// A member's ticket cannot push the clock beyond this value, so the clock never overflows.
 const TICKET_MAX: u64 = u64::MAX / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TurnPhase {
     Asking,
-    /// An older turn was granted here since the hosts were asked, so their answers are outdated.
+    /// An older turn was granted here since the hosts were asked, so the hosts' answers are outdated.
     Overtaken,
     Judging,
 }
@@ -31,8 +31,8 @@ struct OpenTurn {
     phase: TurnPhase,
 }
 
-/// The open turns of one node, by their tickets. They do not exclude each other, because the
-/// volume's worker judges one write at a time.
+/// The open turns of one node, by ticket. The turns of one node do not exclude each other, because the volume's worker
+/// judges one write at a time.
 #[derive(Debug, Default)]
 pub(super) struct TurnTable {
     clock: u64,
@@ -40,7 +40,7 @@ pub(super) struct TurnTable {
 }
 
 impl TurnTable {
-    /// Opens a turn for a path and everything below it. Returns the ticket.
+    /// Opens a turn for a path and everything below the path. Returns the ticket.
     pub(super) fn open(&mut self, volume: VolumeName, path: VolumePath) -> u64 {
         let phase = TurnPhase::Asking;
         self.clock += 1;
@@ -62,7 +62,7 @@ impl TurnTable {
             .and_modify(|it| it.phase = TurnPhase::Asking);
     }
 
-    /// Returns whether the grants of the last round still hold. If so, they hold until the turn closes.
+    /// Returns whether the grants of the last round still hold. If so, the grants hold until the turn closes.
     pub(super) fn begin_judging(&mut self, ticket: u64) -> bool {
         let turn = self.open.get_mut(&ticket);
         let turn = turn.filter(|it| it.phase == TurnPhase::Asking);

@@ -1,8 +1,8 @@
 //! Handles `--join` on a node that is already a member: the values are addresses of other members.
 //!
-//! The node's certificate admits it, so no ticket is spent, and an expired ticket works too. A
-//! member must be able to start offline, so unreachable addresses are retried by a background
-//! task. Only a refusal that waiting cannot cure fails the command.
+//! The certificate admits the node, so no ticket is spent, and an expired ticket works too. A member must be able to
+//! start offline, so unreachable addresses are retried by a background task. Only a refusal that waiting cannot cure
+//! fails the command.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::network::peers::{
 /// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The pause grows further for a member that stays away, which its own dialler looks for too.
+/// The pause grows further for a member that stays away. The member's regular dialler keeps trying too.
 const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// One node to contact.
@@ -175,7 +175,7 @@ fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
     addresses
 }
 
-/// Connects to the node at an address and returns its id, which can be this node's own id.
+/// Connects to the node at an address and returns the node's id, which can be this node's own id.
 pub(super) async fn contact(
     peers: &PeerNetwork,
     address: &ContactAddress,

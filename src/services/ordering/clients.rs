@@ -1,4 +1,4 @@
-//! What the gateways need of ordered directories: current reads, the holder, answers and git-lfs locks.
+//! Serves the gateways in ordered directories: current reads, the holder, answers and git-lfs locks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn malformed<T>() -> ClientResult<T> {
     Err(LeaseRefusal::Unavailable(MALFORMED.to_owned()))
 }
 
-/// What has become of a request for a git-lfs lock.
+/// The result of a request for a git-lfs lock.
 #[derive(Debug)]
 pub(crate) enum PathLockOutcome {
     Taken(u64, PathLock),
@@ -30,7 +30,7 @@ pub(crate) enum PathLockOutcome {
 }
 
 impl OrderingService {
-    /// Returns the lease of the ordered directory that a path lies in, or is.
+    /// Returns the lease of the ordered directory at or above a path.
     pub(crate) fn lease_at(&self, volume: &VolumeName, path: &VolumePath) -> Option<LeaseId> {
         let directories = self.config()?.directories.into_iter();
         let found = { directories }.find(|it| it.0 == *volume && path.starts_with(&it.1.path));
@@ -42,7 +42,7 @@ impl OrderingService {
             .is_some_and(|it| it.directories.iter().any(|it| it.0 == *volume))
     }
 
-    /// Returns the mode of a commit that changes these paths, or copies from them.
+    /// Returns the mode of a commit that changes `paths`, or copies from `paths`.
     pub(crate) fn mode_for<'a>(
         &self,
         volume: &VolumeName,
@@ -87,7 +87,7 @@ impl OrderingService {
         Ok(())
     }
 
-    /// Like [`Self::catch_up`], and includes what programs on this node have written and closed.
+    /// Like [`Self::catch_up`], and includes the files that programs on this node have written and closed.
     pub(crate) async fn prepare_read(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -129,8 +129,8 @@ impl OrderingService {
             .is_some()
     }
 
-    /// Returns the other node that should serve a write, so that the lease need not move. A wrong answer
-    /// only costs time, because whoever serves the write gets the lease first.
+    /// Returns the other node that should serve a write, so that the lease need not move. A wrong answer only costs
+    /// time, because the serving node always gets the lease first.
     pub(crate) async fn find_holder(&self, lease: LeaseId) -> ClientResult<Option<NodeId>> {
         let keeper = self.keeper(lease);
         if keeper.as_ref().is_some_and(|it| it.take_doubt()) || self.holds(lease) {

@@ -45,7 +45,7 @@ pub struct OrderReport {
     /// The state after the change.
     #[serde(flatten)]
     pub status: OrderingStatus,
-    /// What the user should know about it.
+    /// Warnings for the user about the state.
     pub warnings: Vec<String>,
 }
 

@@ -1,5 +1,5 @@
-//! Moves the commits of ordered directories: to the voters before they accept, and to whoever needs an
-//! accepted one before ordinary replication has brought it.
+//! Moves the commits of ordered directories between nodes. The voters get a commit before they accept. Any node can
+//! fetch an accepted commit that ordinary replication has not brought yet.
 //!
 //! Invariant: a proposed commit is stored, but never admitted. Threads: the runtime, and blocking threads.
 
@@ -27,9 +27,9 @@ use crate::services::volumes::VolumeService;
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::Volume;
 
-/// How long an accepted commit may take by ordinary replication before a node fetches it itself.
+/// How long a node waits for ordinary replication before fetching an accepted commit itself.
 const ANNOUNCEMENT_PATIENCE: Duration = Duration::from_millis(200);
-/// How often a voter looks for accepted commits that their author has not announced.
+/// How often a voter looks for accepted commits that the author has not announced.
 const ADMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
@@ -57,7 +57,7 @@ impl CommitCourier {
         });
     }
 
-    /// Returns once a majority of `voters` has stored a commit, with the voters that have.
+    /// Waits until a majority of `voters` has stored a commit. Returns the nodes that have the commit.
     pub(super) async fn store_on(
         &self,
         voters: &VoterSets,
@@ -91,7 +91,7 @@ impl CommitCourier {
     async fn store(self: &Arc<Self>, from: NodeId, request: StoreRequest) -> CommandResult<()> {
         let volume = self.volumes.require(Some(request.volume.clone()))?;
         let request = Arc::new(request);
-        // The parents of a proposal are usually stored here before they are announced.
+        // The parents of a proposal are usually stored here before their announcement arrives.
         if !request.packs.is_empty()
             && self
                 .try_store(&volume, (from, request.clone()), false)
@@ -127,7 +127,7 @@ impl CommitCourier {
                 .iter()
                 .for_each(|it| volume.ordered().keep_proposal(from, it.id));
             for manifest in &request.large {
-                // As a retained file outside the view, it would be dropped before its commit is admitted.
+                // A retained file outside the view would be dropped before the commit is admitted.
                 volume.mark_cached_unless_retained(&[Oid::from(*manifest)])?;
                 volume.fetch_all(&Oid::from(*manifest))?;
             }
@@ -165,7 +165,7 @@ impl CommitCourier {
         Ok(())
     }
 
-    /// Admits those of some accepted commits that are stored here. Returns whether the view has them all.
+    /// Admits the accepted commits in `heads` that are stored here. Returns whether the view contains all of `heads`.
     pub(super) async fn admit(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -193,7 +193,7 @@ impl CommitCourier {
         .await
     }
 
-    /// Makes the view contain accepted commits, from whichever node has them.
+    /// Makes the view contain accepted commits. Fetches missing commits from a voter or from the author.
     pub(super) async fn obtain(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -235,7 +235,7 @@ impl CommitCourier {
         Ok(())
     }
 
-    /// On a voter, shows the accepted commits whose author went before it could announce them.
+    /// On a voter, admits the accepted commits whose author went away before the announcement.
     pub(super) async fn admit_accepted(self: &Arc<Self>) {
         let mut settings = self.group.settings.watch();
         loop {

@@ -1,7 +1,7 @@
 //! The setting that names the ordered directories and the voters.
 //!
-//! All of it is one value, so that of two concurrent changes only one can reach every member. A command
-//! succeeds only after every writing member has confirmed its result.
+//! The whole setting is one value, so only one of two concurrent changes can reach every member. A command succeeds
+//! only after every writing member has confirmed the command's result.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,11 +15,11 @@ pub(super) const DIRECTORIES_MAX: usize = 200;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OrderingConfig {
-    /// Tells the group from earlier ones. Messages of another group are refused.
+    /// Tells the group from earlier groups. Messages of another group are refused.
     pub(super) group: u64,
-    /// The first voters. Only they may start a log.
+    /// The first voters. Only a founder may start a log.
     pub(super) founders: Vec<NodeId>,
-    /// Where to ask. The log decides who votes, so during a change this has the old and the new voters.
+    /// The nodes to ask. The log decides which nodes vote, so during a change the list has the old and the new voters.
     pub(super) voters: Vec<NodeId>,
     pub(super) directories: Vec<(VolumeName, OrderedDirectory)>,
 }
@@ -46,7 +46,7 @@ impl OrderingConfig {
         serde_json::from_slice(value?).ok()
     }
 
-    /// Returns the value of the setting. Without a directory there is none, and so no group.
+    /// Returns the value of the setting. Without a directory there is no value, and so no group.
     pub(super) fn encode(&self) -> CommandResult<Option<Vec<u8>>> {
         let value = serde_json::to_vec(self).map_err(CommandError::bug)?;
         Ok((!self.directories.is_empty()).then_some(value))

@@ -1,6 +1,6 @@
-//! The group of voters as any member sees it: finds the leader, and runs this node's voter if it is one.
+//! The group of voters from any member's side: finds the leader, and runs the local voter if this node votes.
 //!
-//! Invariant: a call is repeated until it is answered, which the commands of the log allow.
+//! Invariant: a call is repeated until an answer arrives. The commands of the log are safe to repeat.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ use crate::services::settings::map::CellSettings;
 const TICK: Duration = Duration::from_millis(200);
 /// Outlasts an election.
 const CALL_PATIENCE: Duration = Duration::from_secs(12);
-/// Calls fail at once when too few voters have been connected for this long. A voter restarts in less.
+/// Calls fail at once when too few voters have been connected for this long. A voter's restart takes less time.
 const ABSENCE_PATIENCE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -54,11 +54,11 @@ pub(crate) struct GroupState {
 struct GroupHints {
     group: u64,
     leader: Option<NodeId>,
-    /// The voters by the latest answer, and the voters of the setting at that time.
+    /// The voters that the latest answer named, and the voters that the setting listed at the time.
     voters: Option<(VoterSets, Vec<NodeId>)>,
     lacks_majority_since: Option<Instant>,
     has_copied_log: bool,
-    /// Whether this node's voter must run even if the setting does not list it. `None` until that is known.
+    /// Whether this node's voter must run even if the setting omits the voter. `None` while unknown.
     is_needed: Option<bool>,
     /// Why and when this node's voter has last failed.
     failure: Option<(String, Instant)>,
@@ -111,8 +111,8 @@ impl VoterGroup {
         known.map_or_else(|| VoterSets(vec![config.voters.clone()]), |it| it.0)
     }
 
-    /// Returns whether this node's voter runs although the setting does not list it. Concurrent changes of
-    /// the setting can drop a voter from it, so only the log can dismiss one.
+    /// Returns whether this node's voter runs although the setting omits the voter. Concurrent changes can drop a voter
+    /// from the setting, so only the log can dismiss a voter.
     pub(super) fn is_unlisted_voter(&self, config: &OrderingConfig) -> bool {
         !config.voters.contains(&self.members.id())
             && *self
@@ -121,7 +121,7 @@ impl VoterGroup {
                 .get_or_insert_with(|| self.dir_of(config).exists())
     }
 
-    /// Lets this node's voter stop, until the setting lists it or another voter sends it a message.
+    /// Lets this node's voter stop, until the setting lists this node or a message from another voter arrives.
     pub(super) fn dismiss_voter(&self, config: &OrderingConfig) {
         self.hints(config).is_needed = Some(false);
     }
@@ -135,7 +135,7 @@ impl VoterGroup {
         [self.members.connected(), vec![self.members.id()]].concat()
     }
 
-    /// Names the missing voters, if the connected ones are no majority.
+    /// Names the missing voters, if the connected voters are no majority.
     pub(super) fn describe_absence(&self, config: &OrderingConfig) -> Option<String> {
         let (voters, reachable) = (self.voters(config), self.reachable());
         if voters.is_majority(&reachable) {
@@ -165,7 +165,8 @@ impl VoterGroup {
             .or_else(|| is_waiting.then(|| COPIED_LOG.to_owned()))
     }
 
-    /// Forgotten voters that return together are a majority of a group that may have been replaced.
+    /// Fails on a forgotten node. If forgotten voters return together, they are a majority of a group that may have
+    /// been replaced.
     fn require_membership(&self) -> GroupResult<()> {
         match self
             .members
@@ -251,7 +252,7 @@ impl VoterGroup {
         }
     }
 
-    /// Returns each lease that exists, with its age.
+    /// Returns the state and the age of each lease, or `None` for a lease that does not exist.
     pub(super) async fn read(
         &self,
         leases: Vec<LeaseId>,
@@ -297,7 +298,7 @@ impl VoterGroup {
         self.state.voter.lock().await.clone()
     }
 
-    /// Returns this node's voter of a group, and starts it if necessary.
+    /// Returns this node's voter of a group. Starts the voter if necessary.
     async fn own_voter(&self, group: u64) -> GroupResult<Arc<LocalVoter>> {
         self.require_membership()?;
         let mut voter = self.state.voter.lock().await;
@@ -332,7 +333,7 @@ impl VoterGroup {
         self.hints(config).failure = Some((why.to_owned(), Instant::now()));
     }
 
-    /// Runs the timers of this node's voter, and starts and stops it.
+    /// Starts and stops this node's voter, and runs the voter's timers.
     pub(super) async fn run(&self) {
         let mut settings = self.settings.watch();
         loop {

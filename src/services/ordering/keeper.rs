@@ -1,4 +1,4 @@
-//! Gets, renews and passes on one lease, as its [`crate::model::lease::tenure`] demands.
+//! Gets, renews and passes on one lease, by the rules of [`crate::model::lease::tenure`].
 //!
 //! Invariants: a lease opens only once the view has the accepted commit, and leaves only once the voters
 //! have all changes. Tasks: one for each ordered directory.
@@ -29,12 +29,12 @@ use crate::services::members::MemberService;
 use crate::volume::Volume;
 use crate::volume::ordered::board::LeaseBoard;
 
-/// The keeper looks at its lease at least this often.
+/// The keeper checks the lease at least this often.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// How long a holder lets a recall wait for locks to end. A lock that does not wait fails after that.
+/// How long a holder lets a recall wait for locks to end. A non-blocking lock request fails after this time.
 const RECALL_PATIENCE: Duration = Duration::from_millis(250);
-/// The same while no lock is held, which stays below the timeout of the request.
+/// How long a recall waits while no lock is held. Stays below the timeout of the request.
 const HANDOVER_PATIENCE: Duration = Duration::from_millis(1200);
 /// How long the voters may lack a directory that a command is just ordering.
 const SETUP_PATIENCE: Duration = Duration::from_secs(5);
@@ -106,7 +106,7 @@ impl LeaseKeeper {
         self.volume.ordered().has_changes(self.directory.lease)
     }
 
-    /// Returns the node that held the lease when this node last heard of it.
+    /// Returns the latest holder of the lease that this node knows of.
     pub(super) fn known_holder(&self) -> Option<NodeId> {
         lock(&self.memory).holder.map(|it| it.0)
     }
@@ -218,7 +218,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Makes one step towards holding the lease. The first one trusts the known holder, to save a round trip.
+    /// Makes one step towards holding the lease. The first step trusts the known holder, to save a round trip.
     async fn acquire(self: &Arc<Self>, wanted_since: Duration, is_first: bool) -> GroupResult<()> {
         let (me, lease) = (self.members.id(), self.directory.lease);
         if !self.members.may_write(me) || self.volume.is_waiting_for_space() {
@@ -271,7 +271,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Brings the accepted commit here, which may be this node's own. With `sets_aside`, the rest then goes.
+    /// Obtains the accepted commit, which may be this node's own. With `sets_aside`, then sets the unaccepted changes
+    /// aside.
     async fn catch_up(self: &Arc<Self>, state: &LeaseState, sets_aside: bool) -> GroupResult<()> {
         self.courier
             .obtain(&self.volume, &state.accepted)
@@ -308,7 +309,7 @@ impl LeaseKeeper {
             Ok(RecallAnswer::Passed(state)) => self.note_holder(&state),
             Ok(RecallAnswer::InUse) => in_use(),
             Ok(RecallAnswer::Later) => {}
-            // The holder's programs may still have locks, until its lease runs out.
+            // The holder's programs may still have locks, until the lease runs out.
             Err(_) if is_current => {
                 in_use();
                 sleep(RETRY_PAUSE).await;
@@ -394,7 +395,7 @@ impl LeaseKeeper {
         .await
     }
 
-    /// Gives up a closed lease by `command`, once the voters have all changes. Otherwise opens it again.
+    /// Gives up a closed lease by `command`, once the voters have all changes. Otherwise reopens the lease.
     async fn give_up(
         self: &Arc<Self>,
         fence: u64,
@@ -405,7 +406,7 @@ impl LeaseKeeper {
             self.update(|tenure, now| tenure.open(Duration::ZERO, now));
             return flushed.map(|()| None);
         };
-        // If the answer gets lost, the voters tell later who has the lease.
+        // If the answer gets lost, the voters name the holder later.
         self.update(|it, _| it.lose(fence));
         self.group.write(command).await.map(Some)
     }
@@ -439,7 +440,7 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    /// Closes the lease if this node holds it and nothing uses it. Returns its fencing number.
+    /// Closes the lease if this node holds the lease and nothing uses it. Returns the fencing number.
     fn close_if_idle(&self) -> Option<u64> {
         self.update(|tenure, _| {
             let fence = tenure.fence().filter(|_| tenure.uses + tenure.locks == 0)?;
@@ -462,7 +463,7 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    /// Removes the directory's register, after which no node can get the lease.
+    /// Removes the directory's register. Afterwards no node can get the lease.
     pub(super) async fn retire(self: &Arc<Self>) -> CommandResult<()> {
         let (lease, began) = (self.directory.lease, clock::since_boot());
         loop {

@@ -1,9 +1,9 @@
-//! The file of a voter's log: a version byte, the file's own time of creation, then records with a length
-//! and two checksums. No program can set that time, so a mismatch shows that the file is a copy.
+//! The file of a voter's log: a version byte, the file's own time of creation, then records with a length and two
+//! checksums. No program can set a file's time of creation, so a mismatch shows that the file is a copy.
 //!
-//! Invariant: a record is durable before the next one is written, so only the last can be torn. Any other
-//! damage is an error: a voter that forgets a vote or an entry could undo an accepted commit.
-//! Threads: one at a time, which may block.
+//! Invariant: a record is durable before the next record is written, so only the last record can be torn. Any other
+//! damage is an error: a voter that forgets a vote or an entry could undo an accepted commit. Threads: one at a time,
+//! which may block.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use crate::base::{durable, format};
 
 const HEADER_BYTES: usize = 12;
 
-/// When a file was created, or zero if that is unknown.
+/// When a file was created, or zero if the time is unknown.
 type CreationTime = [u8; 8];
 const UNKNOWN: CreationTime = [0; 8];
 
@@ -42,7 +42,7 @@ fn frame(record: &[u8]) -> io::Result<Vec<u8>> {
     Ok([&header[..], &crc32fast::hash(&header).to_le_bytes(), record].concat())
 }
 
-/// Returns the record at the start of `bytes`, if it is intact.
+/// Returns the record at the start of `bytes`, if the record is intact.
 fn unframe(bytes: &[u8]) -> Option<&[u8]> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [len, sum, header_sum] =
@@ -112,7 +112,7 @@ impl LogFile {
         }
     }
 
-    /// Returns whether the file was restored or moved, and so may lack records that it once had.
+    /// Returns whether the file was restored or moved, and so may have lost records.
     pub(super) fn is_copy(&self) -> bool {
         self.original.is_some()
     }

@@ -1,7 +1,7 @@
-//! Has the voters accept a volume's proposal: first a majority stores it, then the log names it.
+//! Has the voters accept a volume's proposal: first a majority stores the proposal, then the log names its commit.
 //!
-//! Commits that are made during a round share the next one. Invariant: a proposal is admitted only
-//! after the log has it under the fencing numbers of all its leases. Tasks: one for each volume.
+//! Commits made during a round share the next round. Invariant: a proposal is admitted only after the log has accepted
+//! the proposal under the fencing numbers of all its leases. Tasks: one for each volume.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::services::blocking::Blocking;
 use crate::volume::Volume;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A voter that fails at once, as during its restart, is asked again for this long before programs hear of it.
+/// A voter that fails at once, as during a restart, is asked again for this long before programs see the failure.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
 /// A round that waits for a lease is tried again after this long, even if nothing has changed.
 const LEASE_PAUSE: Duration = Duration::from_secs(1);

@@ -27,7 +27,7 @@ pub struct OrderingStatus {
 pub struct OrderedDirectoryStatus {
     /// The name of the volume.
     pub volume: String,
-    /// The path in the volume, which is empty for all of it.
+    /// The path in the volume. Empty if the whole volume is ordered.
     pub path: VolumePath,
     /// The name of the node that holds the lease, as far as this node knows.
     pub holder: Option<String>,
@@ -41,12 +41,12 @@ pub struct VoterStatus {
     pub node: String,
     /// The node's name.
     pub name: String,
-    /// Whether the voter is this node, or connected to it.
+    /// Whether the voter is this node, or is connected to this node.
     pub connected: bool,
 }
 
 impl OrderingStatus {
-    /// Names the voters, and marks those that are not connected.
+    /// Names the voters, and marks the disconnected voters.
     #[must_use]
     pub fn describe_voters(&self) -> String {
         let describe = |it: &VoterStatus| match it.connected {
@@ -89,7 +89,7 @@ impl OrderingService {
         .filter(|it| !it.directories.is_empty())
     }
 
-    /// Lists what keeps locks and changes from working on this node. Blocking.
+    /// Lists the problems that keep locks and changes from working on this node. Blocking.
     pub(crate) fn list_troubles(&self) -> Vec<String> {
         let Some(config) = self.config() else {
             return Vec::new();
@@ -141,7 +141,7 @@ impl OrderingService {
         config.leases().into_iter().filter_map(describe).collect()
     }
 
-    /// Lists what the user should know about the databases and the changes of a volume. Blocking.
+    /// Lists the warnings about the databases and the changes of a volume. Blocking.
     pub(crate) fn list_warnings(&self, volume: &Volume) -> Vec<String> {
         let name = self.volumes.name_of(volume.name());
         let folder = self

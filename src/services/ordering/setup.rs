@@ -1,7 +1,7 @@
 //! Orders a directory, ends its ordering, and starts a new group after a majority is lost.
 //!
-//! Ordering has three steps. The setting makes every member refuse changes without the lease. Each member
-//! then names the heads with its earlier changes. Last, the voters get a register with those heads.
+//! Ordering has three steps. The setting makes every member refuse changes without the lease. Each member then names
+//! the heads that contain the member's earlier changes. Last, the voters get a register with the heads.
 //!
 //! Invariant: no lease exists before every writing member has taken the second step.
 
@@ -30,7 +30,7 @@ pub(super) fn without_majority(why: String) -> CommandError {
 }
 
 impl OrderingService {
-    /// Changes the setting, and applies it here. Returns the members that have not confirmed.
+    /// Changes the setting, and applies the new value on this node. Returns the members that have not confirmed.
     pub(super) async fn edit_config(
         self: &Arc<Self>,
         edit: impl FnOnce(Option<OrderingConfig>) -> CommandResult<Option<OrderingConfig>>
@@ -163,7 +163,7 @@ impl OrderingService {
         Ok(())
     }
 
-    /// Makes a directory ordered, and creates it if it is missing. Does nothing if it is ordered.
+    /// Makes a directory ordered, and creates a missing directory. Does nothing if the directory is ordered already.
     pub(super) async fn order(
         self: &Arc<Self>,
         volume: Arc<Volume>,
@@ -243,7 +243,7 @@ impl OrderingService {
         let registered = self
             .register((&volume, &members), (group, &directory))
             .await;
-        // If only the voters' answer is missing, a lease may exist, and the directory must stay as it is.
+        // If only the voters' answer is missing, a lease may exist, and the directory must stay listed.
         if registered
             .as_ref()
             .is_err_and(|it| it.hint.as_deref() != Some(RECOVER_HINT))
@@ -304,7 +304,7 @@ impl OrderingService {
         .await
     }
 
-    /// Ends the ordering of a directory. Returns the members that refuse changes there until they hear of it.
+    /// Ends the ordering of a directory. Returns the members that refuse changes there until the new setting arrives.
     pub(super) async fn end_ordering(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -338,7 +338,7 @@ impl OrderingService {
                 ))
                 .hint("release it with: git lfs unlock"));
             }
-            // A program between two transactions holds no lock, but relies on the next one.
+            // A program between two transactions holds no lock, but relies on the next lock.
             let (reachable, mut members) = (self.group.reachable(), self.writers());
             members.retain(|it| reachable.contains(&it.node));
             self.gather(

@@ -1,7 +1,7 @@
 //! A voter's storage for openraft: the log with the vote, and the registers with their snapshot.
 //!
-//! Both are in memory too. After a start, the registers are those of the snapshot until the leader says
-//! how much of the log counts. Threads: the runtime, with disk access on blocking threads.
+//! The log and the registers are in memory too. After a start, the registers come from the snapshot until the leader
+//! says how much of the log counts. Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
@@ -65,7 +65,7 @@ enum LogChange {
     Append(Vec<Entry<LogTypes>>),
     /// Removes the entries from this index on.
     Truncate(u64),
-    /// Removes the entries up to this one.
+    /// Removes the entries up to and including this log id.
     Purge(LogId<VoterId>),
 }
 
@@ -94,7 +94,7 @@ impl LogContent {
     }
 }
 
-/// The log. Clones share it.
+/// The log. Clones share the same log.
 #[derive(Clone, Debug)]
 pub(super) struct VoterLog {
     content: Arc<Mutex<LogContent>>,
@@ -102,12 +102,12 @@ pub(super) struct VoterLog {
 }
 
 impl VoterLog {
-    /// Returns whether the log may have forgotten votes and entries, because it was restored or moved.
+    /// Returns whether the log was restored or moved, and so may have forgotten votes and entries.
     pub(super) fn is_copy(&self) -> bool {
         lock(&self.content).is_copy
     }
 
-    /// Makes a copy count as complete if it has the entry up to which its leader has committed.
+    /// Makes a copied log count as complete if the log contains the leader's last committed entry.
     pub(super) async fn note_committed(&self, committed: LogId<VoterId>) -> StorageResult<()> {
         let is_caught_up = {
             let content = lock(&self.content);
@@ -145,7 +145,7 @@ impl RaftLogReader<LogTypes> for VoterLog {
             .collect())
     }
 
-    /// openraft gives a message a fixed time, so long entries must not pile up in one.
+    /// openraft gives a message a fixed time, so long entries must not pile up in one message.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -222,13 +222,13 @@ impl RaftLogStorage<LogTypes> for VoterLog {
     }
 }
 
-/// The registers, and how far the log has been applied to them.
+/// The registers, and the position up to which the log is applied.
 #[derive(Debug)]
 pub(super) struct AppliedState {
     pub(super) registers: LeaseRegisters,
     last: Option<LogId<VoterId>>,
     membership: VoterMembership,
-    /// When this voter applied the latest grant or renewal of each lease. That is after the holder asked.
+    /// When this voter applied the latest grant or renewal of each lease. The time is later than the holder's request.
     renewed_at: HashMap<LeaseId, Instant>,
     loaded_at: Instant,
 }
@@ -279,11 +279,11 @@ impl AppliedState {
     }
 }
 
-/// The state machine. Clones share it.
+/// The state machine. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(super) struct VoterRegisters {
     pub(super) applied: Arc<Mutex<AppliedState>>,
-    /// Locked while the file is written, so that an older snapshot never replaces a newer one.
+    /// Locked while the file is written, so that an older snapshot never replaces a newer snapshot.
     snapshot: Arc<tokio::sync::Mutex<Option<StoredSnapshot>>>,
     path: PathBuf,
 }

@@ -1,8 +1,8 @@
-//! This node as a voter: an instance of openraft, with its timers and its way to the other voters.
+//! This node as a voter: an instance of openraft, with timers and links to the other voters.
 //!
-//! openraft gives each message as long as the time between two heartbeats, and has no pre-vote. This
-//! file therefore starts the heartbeats and the elections itself: messages get time for slow links, and
-//! a voter that is cut off does not raise its term and unseat the leader when it returns.
+//! openraft gives each message only the time between two heartbeats, and has no pre-vote. This file therefore starts
+//! the heartbeats and the elections itself. Messages then get time for slow links. A voter that is cut off does not
+//! raise its term, and so does not unseat the leader on returning.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -33,10 +33,10 @@ use crate::services::members::MemberService;
 /// The time that a message and its answer may take.
 const MESSAGE_MS: u64 = 2500;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// A voter stands for election after this silence of its leader, and up to a second more. The other
-/// voters refuse any candidate for a little less.
+/// A voter stands for election after the leader has been silent for this long, plus up to a second. The other voters
+/// refuse any candidate for a slightly shorter time.
 const LEADER_SILENCE: Duration = Duration::from_millis(MESSAGE_MS + 200);
-/// The same, after an election without a winner.
+/// The silence before a voter stands again after an election without a winner.
 const ELECTION_PAUSE: Duration = Duration::from_millis(300);
 /// After an election, holders have this long to renew their leases.
 const RENEWAL_GRACE: Duration = Duration::from_secs(4);
@@ -63,7 +63,7 @@ pub(super) struct LocalVoter {
     raft: Raft<LogTypes>,
     members: Arc<MemberService>,
     timers: Mutex<VoterTimers>,
-    /// Locked during a change of the voters. Holds why the last one has failed.
+    /// Locked during a change of the voters. Holds the reason if the last change has failed.
     change: Arc<tokio::sync::Mutex<Option<String>>>,
 }
 
@@ -145,7 +145,7 @@ impl LocalVoter {
         voter_sets(&self.raft.metrics().borrow().membership_config)
     }
 
-    /// Sends a heartbeat or starts an election if one is due.
+    /// Sends a heartbeat or starts an election, if either is due.
     pub(super) async fn tick(&self) {
         let (state, has_leader) = {
             let metrics = self.raft.metrics();
@@ -196,7 +196,7 @@ impl LocalVoter {
         (timers.active_at, timers.jitter) = (Instant::now(), draw_jitter());
     }
 
-    /// Returns a time for which this voter has led in its current term.
+    /// Returns a lower bound on how long this voter has led in the current term.
     fn leads_for(&self) -> Duration {
         let (term, mut timers) = (
             self.raft.metrics().borrow().current_term,
@@ -297,7 +297,7 @@ impl LocalVoter {
         })
     }
 
-    /// Starts a change of the voters, unless one is running or has just failed.
+    /// Starts a change of the voters, unless a change is running or has just failed.
     fn begin_change(&self, from: &VoterSets, voters: &[NodeId]) -> GroupReply {
         let Ok(mut failure) = self.change.clone().try_lock_owned() else {
             return GroupReply::Changing(None);
@@ -339,7 +339,7 @@ fn draw_jitter() -> Duration {
     Duration::from_millis(getrandom::u64().unwrap_or(0) % 1000)
 }
 
-/// The way to one other voter.
+/// The link to one other voter.
 #[derive(Clone)]
 struct VoterLink {
     members: Arc<MemberService>,

@@ -1,4 +1,4 @@
-//! Chooses and changes the voters, also when one of them leaves the cell.
+//! Chooses and changes the voters, also when a voter leaves the cell.
 //!
 //! Invariant: a majority of the new voters has every accepted commit before the change is reported done.
 
@@ -63,7 +63,7 @@ impl OrderingService {
             .collect()
     }
 
-    /// Returns three voters, or one in a smaller cell: two would both have to be up.
+    /// Returns three voters, or one voter in a smaller cell: two voters would both have to be up.
     pub(super) fn choose_voters(&self, volumes: &[VolumeName]) -> Vec<NodeId> {
         let mut voters = self.list_candidates(volumes);
 
@@ -172,7 +172,7 @@ impl OrderingService {
         self.list_voters(config.group, voters).await
     }
 
-    /// Asks the log about this node if its voter runs without being listed: lists it again, or stops it.
+    /// If this node's voter runs without being listed, asks the log. Then lists the voter again, or stops the voter.
     pub(super) async fn settle_own_vote(self: &Arc<Self>) -> CommandResult<()> {
         let Some(config) = self.config().filter(|it| self.group.is_unlisted_voter(it)) else {
             return Ok(());
@@ -199,7 +199,7 @@ impl OrderingService {
             .unwrap_or_default())
     }
 
-    /// Takes the vote from a node that goes, and gives it to another one if there is one.
+    /// Takes the vote from a departing node. Another node gets the vote, if a candidate exists.
     ///
     /// # Errors
     /// Fails without a majority, or if no node could vote afterwards.

@@ -68,14 +68,14 @@ impl PeerRequest for VoterRequest {
     const TIMEOUT: Duration = timeouts::REQUEST;
 }
 
-/// What a member asks of the voters' leader. Every answer is linearizable.
+/// A member's call to the voters' leader. Every answer is linearizable.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum GroupCall {
     Write(LeaseCommand),
     Read(Vec<LeaseId>),
     FindAnswer(LeaseId, [u8; 16]),
     ListPathLocks(Vec<LeaseId>),
-    /// Begins a change from the first voters to the second, unless one is running. The answers show its
+    /// Begins a change from the first set of voters to the second, unless a change is running. The answers show the
     /// progress.
     SetVoters(VoterSets, Vec<NodeId>),
 }
@@ -84,11 +84,11 @@ pub(super) enum GroupCall {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum GroupReply {
     Written(LeaseOutcome),
-    /// Each lease that exists, with the time for which it has not been renewed at least.
+    /// The state of each lease, with a lower bound on the time since the last renewal. `None` for a missing lease.
     States(Vec<Option<(LeaseState, Duration)>>),
     Answer(Option<StoredAnswer>),
     PathLocks(Vec<(LeaseId, u64, PathLock)>),
-    /// Why the last change of the voters has failed, if it has.
+    /// The reason, if the last change of the voters has failed.
     Changing(Option<String>),
     /// No change is running, and the log has the wanted voters.
     Changed,
@@ -98,7 +98,7 @@ pub(super) enum GroupReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum GroupAnswer {
     Served(GroupReply, VoterSets),
-    /// The voter does not lead, or has no majority. It may know the leader.
+    /// The voter does not lead, or has no majority. Names the leader, if known.
     Elsewhere(Option<NodeId>),
 }
 
@@ -115,7 +115,7 @@ impl PeerRequest for GroupRequest {
     const SERVED_MAX: usize = 1024;
 }
 
-/// Asks the holder of a lease to pass it on. Under another fencing number the request has no effect.
+/// Asks the holder to pass a lease on. Under another fencing number the request has no effect.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RecallRequest {
     pub(super) lease: FencedLease,
@@ -142,14 +142,14 @@ impl PeerRequest for RecallRequest {
     const ANSWER_BYTES_MAX: usize = LIST_BYTES_MAX;
 }
 
-/// Asks a voter to store a commit with all that it needs, without showing it.
+/// Asks a voter to store a commit and everything that the commit needs, without admitting the commit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoreRequest {
     pub(super) volume: VolumeName,
     /// The shared commits that the voter must have first.
     pub(super) base: Vec<Dot>,
     pub(super) heads: Vec<OrderedHead>,
-    /// Commits with their objects, oldest first. The voter fetches what these lack.
+    /// Commits with their objects, oldest first. The voter fetches the objects that the packs lack.
     pub(super) packs: Vec<(OrderedHead, bytes::Bytes)>,
     /// The manifests of large files whose content the voter must have.
     pub(super) large: Vec<[u8; 20]>,
@@ -163,12 +163,12 @@ impl PeerRequest for StoreRequest {
     const SERVED_MAX: usize = 64;
 }
 
-/// Asks a member whether a directory can become ordered, and for the heads that have its changes there.
+/// Asks a member whether a directory can become ordered, and for the heads that contain the member's changes there.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BeginRequest {
     pub(super) volume: VolumeName,
     pub(super) path: Vec<u8>,
-    /// The group and the lease that the member's setting must name. Without them, the request only asks.
+    /// The group and the lease that the member's setting must name. With `None`, the request only asks.
     pub(super) expected: Option<(u64, LeaseId)>,
 }
 

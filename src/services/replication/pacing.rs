@@ -1,7 +1,7 @@
 //! Limits how often the commits of ordered directories are announced. Pure.
 //!
-//! The voters have each such commit before it is announced, and admitting a run of commits costs a member
-//! hardly more than admitting one. Invariant: a volume's latest announcement leaves within [`PAUSE_MS`].
+//! The voters have each such commit before the announcement. Admitting a run of commits costs a member hardly more than
+//! admitting a single commit. Invariant: a volume's latest announcement leaves within [`PAUSE_MS`].
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub(super) struct AnnouncementPacer {
 }
 
 impl AnnouncementPacer {
-    /// Returns an effect unless it has to wait. An effect that is not paced never waits.
+    /// Returns the effect, or `None` if the effect has to wait. An unpaced effect never waits.
     pub(super) fn pass(
         &mut self,
         effect: ReplicationEffect,
@@ -49,7 +49,7 @@ impl AnnouncementPacer {
             *slot = Some(effect);
             return None;
         }
-        // An older effect must not follow this one.
+        // An older, held effect must not follow the new effect.
         *slot = None;
         self.began = is_paced.then_some(now).or(self.began);
         Some(effect)
@@ -64,7 +64,7 @@ impl AnnouncementPacer {
         self.began.filter(|_| is_holding).map(|it| it + PAUSE_MS)
     }
 
-    /// Takes the waiting effects. Announcements among them begin the next pause.
+    /// Takes the waiting effects. If an announcement was waiting, the next pause begins.
     pub(super) fn release(&mut self, now: u64) -> Vec<ReplicationEffect> {
         if self.held.values().any(|it| it.announce.is_some()) {
             self.began = Some(now);

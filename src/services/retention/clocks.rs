@@ -1,8 +1,7 @@
 //! Watches the clocks: which members differ from this node, and whether this node's clock has leapt.
 //!
-//! A handshake measures the difference between two clocks. A node whose clock is set while it runs
-//! changes its gossip key `clock`, after which both sides measure again.
-//! Tasks: one, which also saves the times of commits.
+//! A handshake measures the difference between two clocks. If the clock of a running node is set, the node changes the
+//! gossip key `clock`. Both sides then measure again. Tasks: one, which also saves the times of commits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -26,9 +25,9 @@ pub(super) const TICK: Duration = Duration::from_secs(10);
 const GOSSIP_KEY: &str = "clock";
 /// A clock that differs by more than this many seconds is off.
 const SKEW_S_MAX: u64 = 300;
-/// The clock was set if it has moved this far against the monotonic clock.
+/// The clock counts as set after moving this far against the monotonic clock.
 const STEP_MS: u64 = 30_000;
-/// How long a node that is alone distrusts its clock after a leap.
+/// How long a node without connected members distrusts its clock after a leap.
 const LEAP_DOUBT_MS: u64 = 86_400_000;
 
 /// Watches the clocks on which retention depends.
@@ -118,7 +117,7 @@ impl ClockWatch {
         }
     }
 
-    /// Follows the measurements of handshakes. A link that comes up without a skew has none.
+    /// Follows the measurements of handshakes. A new link clears the member's skew, until a skew is reported.
     pub(crate) fn note_handshake(&self, event: &PeerEvent) {
         match *event {
             PeerEvent::Up { node: peer, .. } => _ = lock(&self.skews).remove(&peer),
@@ -160,8 +159,8 @@ impl ClockWatch {
         members.chain(leap).collect()
     }
 
-    /// Fails if this node's clock has just leapt forward, and no member is there to contradict it. The
-    /// only member of a cell obeys a command all the same.
+    /// Fails if this node's clock has just leapt forward, and no member is connected to contradict the clock. The only
+    /// member of a cell still obeys a command.
     pub(crate) fn check_own_clock(&self, volume: &Volume, is_command: bool) -> Result<(), String> {
         let leap_ms = volume.repo().commit_times().read(ArrivalLog::leap_ms);
         let age_ms = leap_ms.and_then(|ms| clock::now_ms().checked_sub(ms));

@@ -1,4 +1,4 @@
-//! Gathers what this node knows of each piece of large content, and has the inventory classify it.
+//! Gathers this node's facts about each piece of large content, and has the inventory classify the content.
 //!
 //! Invariant: a survey deletes nothing. Threads: any that may block.
 
@@ -49,7 +49,7 @@ pub(crate) struct SurveyedContent {
     pub(crate) reason: Option<KeepReason>,
     /// Whether this node may store a part of the content.
     pub(crate) is_stored: bool,
-    /// The file that has the content or had it last, and the commit that took the content from it.
+    /// The last file to have the content, and the commit that took the content from the file.
     pub(crate) file: Option<(FileId, Option<Stamp>)>,
     pub(crate) deleted: Option<Arc<DeletedFile>>,
 }
@@ -84,7 +84,7 @@ impl ContentSurvey {
 }
 
 impl PolicySetting {
-    /// Returns the policy, unless it is the default and the volume began as a git repository.
+    /// Returns the policy, unless the policy is the default and the volume began as a git repository.
     pub(crate) fn policy_for(self, index: &VersionIndex) -> Option<RetentionPolicy> {
         (!(self.is_default && index.began_with_push())).then_some(self.policy)
     }
@@ -121,7 +121,7 @@ impl ContentSurveyor {
         volume: &Arc<Volume>,
         asked: &[NodeId],
     ) -> CommandResult<Option<ContentSurvey>> {
-        // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+        // Until the recovery is stored, a volume has a view whose commits are not on the disk.
         if self.inventory.stored_policy(volume.name()).is_none()
             || volume.is_waiting_for_space()
             || self.volumes.large_file_index(volume)?.is_empty()
@@ -143,7 +143,7 @@ impl ContentSurveyor {
         volume.set_expired(survey.view.clone(), survey.expired_heads());
         let (store, uploads) = (&self.presence.ledger, &mut survey.pending_uploads);
         (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
-        // The volume forgets uploads at a restart, and only the ledger protects them afterwards.
+        // The volume forgets uploads at a restart, and only the ledger protects the uploads afterwards.
         store.save(SaveUrgency::Now);
         Ok(survey)
     }
@@ -203,7 +203,7 @@ impl ContentSurveyor {
         let basis = (survey.policy, decided_ms);
         let judge = self.deletion_judge((volume, &survey.view), basis, asked);
         self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
-        // A member that is dropping its copy relies on this one, even if it has expired here.
+        // A member that is dropping its copy relies on this node's copy, even if the content has expired here.
         let promises = self.promise_book.lock_promises();
         let deletable = survey.contents.iter().filter(|(_, it)| {
             let is_promised = |head| promises.is_bound(volume.name(), head);

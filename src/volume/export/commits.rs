@@ -1,8 +1,8 @@
 //! Maps content commits to the commits that git clients see.
 //!
-//! Invariants: the result depends only on the commit, its history and its records, so all nodes
-//! compute the same ids. If one folder commit descends from another, its exported form descends
-//! from the other's exported form or equals it, unless a replacement commit lies between them.
+//! Invariants: the result depends only on the commit, its history and its records, so all nodes compute the same ids.
+//! If one folder commit descends from another, the descendant's exported form descends from the ancestor's exported
+//! form or is the same commit. The exception is a replacement commit between the two folder commits.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
@@ -43,12 +43,12 @@ pub(super) struct ExportSource<'a> {
 pub(super) struct ExportInput {
     pub(super) id: Oid,
     commit: GitCommit,
-    /// The records that were committed with it. A derived merge has none.
+    /// The records that were committed with the content. A derived merge has no records.
     state: Option<RecordState>,
-    /// Its parents, and the commits that it replaces if it applies a forced push. These must be
+    /// The commit's parents. If the commit applies a forced push, also the replaced commits. All predecessors must be
     /// in the index before the commit is exported.
     pub(super) predecessors: Vec<Oid>,
-    /// The exported form that a replacement commit names, and its record carries.
+    /// The exported form that a replacement commit names, and that the commit's record carries.
     replacement: Option<Oid>,
 }
 
@@ -123,7 +123,8 @@ impl CommitExporter {
         if !is_folder_commit(commit) {
             return unchanged(ExportStatus::Pushed);
         }
-        // A pusher's state borrows the dot of another commit. The pusher knows it as its parent.
+        // A pusher's state borrows the dot of another commit. To the pusher, the state is the pushed commit, which is
+        // the state's parent.
         let is_recorded = |dot| from.heads.iter().any(|head| head.has_seen(dot));
         if let ([pushed], None) = (commit.parents.as_slice(), input.state)
             && dot_of(commit).is_some_and(is_recorded)
@@ -230,8 +231,8 @@ impl CommitExporter {
         export.run(input.commit.tree)
     }
 
-    /// Skips legacy commits, which contain ignored files whether or not a client added them. If
-    /// no other commit is left, returns the nearest pushed ancestors.
+    /// Skips legacy commits, which contain ignored files whether or not a client added the files. If no other commit is
+    /// left, returns the nearest pushed ancestors.
     fn comparable_commits(
         &self,
         objects: &dyn ObjectStore,
@@ -262,12 +263,12 @@ pub(super) fn is_made_by_node(commit: &GitCommit) -> bool {
         || (commit.header(MERGE_HEADER).is_some() && committed_by(git_commit::EMAIL))
 }
 
-/// Whether the export applies to the commit: a node made it, and it is no rewritten copy.
+/// Whether the export applies to the commit: a node made the commit, and the commit is no rewritten copy.
 pub(super) fn is_folder_commit(commit: &GitCommit) -> bool {
     is_made_by_node(commit) && commit.header(EXPORT_HEADER) != Some(REWRITTEN)
 }
 
-/// Whether an exported commit may get another id, as long as nobody is known to have it.
+/// Whether an exported commit may get another id, as long as no client is known to have the commit.
 pub(super) fn may_be_replaced(commit: &GitCommit) -> bool {
     let has_current_rules = (commit.header(EXPORT_HEADER)).is_some_and(|it| it != FIRST_RULES);
     is_made_by_node(commit)
@@ -317,8 +318,8 @@ pub(super) fn rewrite(
     commit.put(objects)
 }
 
-/// Whether the nearest folder commit among the first parents of `base` contains `path`. Moves
-/// `base` to that commit, so that further calls need no walk.
+/// Whether the nearest folder commit among the first parents of `base` contains `path`. Moves `base` to the folder
+/// commit, so that further calls need no walk.
 fn was_cloned(
     objects: &dyn ObjectStore,
     base: &Cell<Option<Oid>>,

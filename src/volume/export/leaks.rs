@@ -1,7 +1,7 @@
 //! Removes from exported commits the files that were committed before their `.gitignore` pattern.
 //!
-//! The functions are pure, and visit changed directories only. They never change the newest tree.
-//! The walks keep their own stacks because trees can be thousands of levels deep.
+//! The functions are pure, visit changed directories only, and never change the newest tree. The walks keep explicit
+//! stacks because trees can be thousands of levels deep.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -22,14 +22,14 @@ const RANDOM_SUFFIX_LEN: usize = 6;
 /// The names from the root down to a directory.
 type DirectoryPath = Vec<Vec<u8>>;
 
-/// A version of a file that a commit has and none of its parents.
+/// A version of a file that a commit has, and that no parent of the commit has.
 struct AddedFile {
     name: Vec<u8>,
     blob: Oid,
     commit: Oid,
 }
 
-/// What a range of commits does to one directory.
+/// The changes of a range of commits to one directory.
 #[derive(Default)]
 struct DirectoryChanges {
     added: Vec<AddedFile>,
@@ -52,7 +52,7 @@ pub(super) struct LeakedFiles {
     files: HashMap<DirectoryPath, HashSet<(Vec<u8>, Oid)>>,
     /// The commits that add such a version.
     adding_commits: HashSet<Oid>,
-    /// Each tree without those files, and the number of files that it has lost.
+    /// Each tree without the leaked files, and the number of removed files.
     cleaned: HashMap<(DirectoryPath, Oid), (Oid, usize)>,
 }
 
@@ -81,7 +81,7 @@ impl LeakedFiles {
             let Some(changed) = changes.get(&dir.path) else {
                 continue;
             };
-            // A directory that was renamed or removed meanwhile is judged by its last rules.
+            // A directory that was renamed or removed meanwhile is judged by the directory's last rules.
             let content = listing::read(objects, dir.content.or(changed.last_with_rules))?;
             let exported = listing::read(objects, dir.exported)?;
             dir.rules.load(objects, &content)?;
@@ -135,7 +135,7 @@ impl LeakedFiles {
             if removed == 0 && commit.parents.iter().all(|it| copy_of(it).0 == *it) {
                 continue;
             }
-            // The message of a commit that adds, changes or deletes such a file has its name.
+            // The message of a commit that adds, changes or deletes such a file contains the file's name.
             let findings = ExportFindings {
                 needs_refresh: false,
                 hidden_changed: self.adding_commits.contains(id)
@@ -152,7 +152,7 @@ impl LeakedFiles {
         Ok(copies.get(&tip).map_or(tip, |copy| copy.0))
     }
 
-    /// Returns a root tree without the files, and the number of files that it has lost.
+    /// Returns a root tree without the leaked files, and the number of removed files.
     fn clean_tree(&mut self, objects: &dyn ObjectStore, root: Oid) -> RecordResult<(Oid, usize)> {
         let mut stack = vec![(DirectoryPath::new(), root)];
         let mut result = (root, 0);
@@ -259,7 +259,7 @@ fn read_changes(
     Ok(changes)
 }
 
-/// Returns those of a directory's `added` files that clones now lack because of the rules.
+/// Returns the files among a directory's `added` files that clones now lack because of the rules.
 fn select_ignored<'a>(
     objects: &dyn ObjectStore,
     added: &'a [AddedFile],

@@ -1,10 +1,10 @@
-//! Decides when the exported history is replaced before git clients get it.
+//! Decides when the exported history is replaced before git clients get the history.
 //!
-//! Commits that no member has served lose their leaked files. A served commit that another member
-//! has replaced all the same becomes an ancestor again. `docs/dev/export.md` has the design.
+//! Commits that no member has served lose their leaked files. If another member has nevertheless replaced a served
+//! commit, the served commit becomes an ancestor again. `docs/dev/export.md` has the design.
 //!
-//! Invariant: a replacement has the tree of the commit that it replaces, and contains every commit
-//! that was pushed or is known to be served. Threads: any; only [`ServedCommits`] waits for members.
+//! Invariant: a replacement has the tree of the replaced commit, and contains every commit that was pushed or is known
+//! to be served. Threads: any; only [`ServedCommits`] waits for members.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::volume::writer::CommitWriter;
 
 /// Asks the other members which exported commits their git clients may have.
 pub trait ServedCommits: Send + Sync + std::fmt::Debug {
-    /// Returns the latest of `commits`, children first, that connected members may have served.
-    /// Blocks, so the volume's thread must not call it.
+    /// Returns the latest of `commits`, children first, that connected members may have served. Blocks, so the volume's
+    /// thread must not call this method.
     fn among(&self, commits: &[Oid]) -> Vec<Oid>;
 }
 
@@ -35,12 +35,12 @@ pub(in crate::volume) enum LeakVerdict {
     Clean,
     /// Files leak, unless other members have served these commits.
     AskMembers(Vec<Oid>),
-    /// Clients are to get this commit instead. Its objects are in the stage.
+    /// Clients are to get this commit instead. The commit's objects are in the stage.
     Replace(Oid),
 }
 
 impl HistoryExport {
-    /// Sets the way to the other members. Without it, only this node's clients count.
+    /// Sets the way to ask the other members. Until then, only this node's clients count.
     pub fn set_served_commits(&self, members: Arc<dyn ServedCommits>) {
         self.served_elsewhere.get_or_init(|| members);
     }
@@ -64,8 +64,8 @@ impl HistoryExport {
         Ok(graph.independent(&commits)?)
     }
 
-    /// Looks for leaked files in the history of the exported commit `tip`, by the view's rules.
-    /// `served` is the answer of the other members, once they have been asked.
+    /// Looks for leaked files in the history of the exported commit `tip`, by the view's rules. `served` is the answer
+    /// of the other members, or `None` before the question.
     pub(in crate::volume) fn judge_leaks(
         &self,
         (view, stage): (&View, &MemoryStore),
@@ -110,13 +110,13 @@ impl HistoryExport {
         let (mut next, context) = (writer.next_commit(view), self.store.commit_context());
         let message = format!("{REPLACEMENT_MESSAGE}{replacement}\n");
         next.write_content(&context, stage, Vec::from_iter(view.commit), &message, &[])?;
-        // The record commit carries the replacement to the other nodes, which need not compute it.
+        // The record commit carries the replacement to the other nodes, which then need not compute the replacement.
         next.keep_commit = Some(replacement);
         writer.install(view, stage, next)?;
         writer.flush_held()
     }
 
-    /// Makes `served` an ancestor of the exported history again, if a replacement has dropped it.
+    /// Makes `served` an ancestor of the exported history again, if a replacement has dropped `served`.
     pub(in crate::volume) fn keep_served(
         &self,
         writer: &mut dyn CommitWriter,
@@ -139,7 +139,7 @@ impl HistoryExport {
             writer.flush_held()?;
         }
         let tip = self.commit(content)?;
-        // The merge of several heads is in the history of none of them.
+        // The merge of several heads is in the history of no single head.
         if graph.contains(tip, &[served])? {
             return Ok(());
         }
@@ -165,8 +165,9 @@ fn stored_commits(
     Ok(stored)
 }
 
-/// Whether the history of `content` has a replacement, and the original of every commit up to the
-/// exported commit `served`. After a forced push or a purge it lacks some, and they must stay out.
+/// Whether the history of `content` has a replacement, and the original of every commit up to the exported commit
+/// `served`. After a forced push or a purge some originals are missing, and the exported commits without an original
+/// must stay out.
 fn was_dropped_by_replacement(
     graph: CommitGraph<'_>,
     content: Oid,

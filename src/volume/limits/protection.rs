@@ -1,6 +1,6 @@
-//! The rules of a protected volume: content stays as it is, and only a new entry can change its name.
+//! The rules of a protected volume: content never changes, and only a new entry can be renamed.
 //!
-//! An empty file has nothing to protect, which lets a program create a file and then fill it.
+//! An empty file has nothing to protect, so a program can create a file and then write the content.
 
 use super::LimitedVolume;
 use super::usage::describe_content;
@@ -51,7 +51,7 @@ impl LimitedVolume<'_> {
     }
 }
 
-/// Fails unless the second state keeps all that the first one has.
+/// Fails unless the state `after` keeps the content and the names of the state `before`.
 pub(super) fn check_states(
     volume: &Volume,
     src: RecordStore<'_>,

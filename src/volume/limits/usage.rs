@@ -23,10 +23,10 @@ const CREDITS_MAX: usize = 1024;
 pub(super) struct QuotaMeter {
     /// The result of the last count.
     counted: u64,
-    /// The growth of files in folders since that count began.
+    /// The growth of files in folders since the last count began.
     charged: u64,
     reserved: u64,
-    /// By file, the bytes that truncations have freed since anything else grew. A save may use them again.
+    /// By file, the bytes that truncations have freed since anything else grew. A save may reuse the freed bytes.
     credits: HashMap<InodeNumber, u64>,
     /// Whether files may have grown without a charge.
     pub(super) is_stale: bool,
@@ -63,7 +63,7 @@ impl QuotaMeter {
         }
     }
 
-    /// Checks growth that no credit covers. Such growth ends all credits, because it may take their room.
+    /// Checks growth that no credit covers. Such growth ends all credits, because the growth may take the freed room.
     fn admit(&mut self, bytes: u64, quota: Option<u64>, objects: u64) -> Result<(), LimitRefusal> {
         self.check(bytes, quota, objects)?;
         if bytes > 0 {
@@ -106,7 +106,7 @@ impl QuotaMeter {
         Ok(())
     }
 
-    /// Ends a reservation. Its bytes stay charged until a count shows whether they were used.
+    /// Ends a reservation. The bytes stay charged until a count shows the actual use.
     pub(super) fn release(&mut self, bytes: u64) {
         self.reserved = self.reserved.saturating_sub(bytes);
         self.charged = self.charged.saturating_add(bytes);
@@ -118,13 +118,13 @@ impl QuotaMeter {
 #[derive(Debug)]
 pub(super) struct CountedView {
     view: View,
-    /// The repository's count of prunes, which may remove the view or its content.
+    /// The repository's count of prunes. A prune may remove the view or the view's content.
     prunes: u64,
     bytes: i128,
 }
 
-/// Returns the length of a version, and its SHA-256 if it is a large file or a git-lfs pointer to one.
-/// Content that was purged or cannot be read has the length 0.
+/// Returns the length of a version. For a large file, or a git-lfs pointer to a large file, also returns the SHA-256.
+/// Purged or unreadable content has the length 0.
 pub(super) fn describe_content(
     volume: &Volume,
     objects: &dyn ObjectStore,
@@ -164,7 +164,7 @@ fn measure_record(volume: &Volume, objects: &dyn ObjectStore, record: Option<&Re
         .sum()
 }
 
-/// Returns by how many bytes the files of one set of records exceed those of another.
+/// Returns by how many bytes the files of the records `new` exceed the files of the records `old`.
 pub(super) fn measure_growth(
     volume: &Volume,
     src: RecordStore<'_>,
@@ -178,7 +178,7 @@ pub(super) fn measure_growth(
     Ok(growth)
 }
 
-/// Brings the meter up to what the folders show.
+/// Updates the meter to the files that the folders show.
 pub(super) fn recount(volume: &Volume) -> VolumeResult<()> {
     let (state, prunes) = (&volume.limits, volume.repo.prune_count());
     let mut counted = lock(&state.counted);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::volume::MountId;
 
-/// The two kinds of locks, which know nothing of each other.
+/// The two independent kinds of locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockFamily {
     /// `flock`: the whole file, for an open file description.
@@ -15,7 +15,7 @@ pub enum LockFamily {
     Range,
 }
 
-/// A lock, or a request for one.
+/// A lock, or a request for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLock {
     /// The kind of lock.
@@ -28,7 +28,7 @@ pub struct FileLock {
     pub end: u64,
     /// Whether the lock excludes readers too.
     pub is_exclusive: bool,
-    /// The process that took the lock, or 0 if the node cannot see it.
+    /// The process that took the lock, or 0 if the node cannot see the process.
     pub pid: u32,
     /// The mount and the handle through which the lock was taken.
     pub handle: (MountId, u64),
@@ -58,7 +58,7 @@ impl FileLock {
 pub(super) struct LockRanges(pub Vec<FileLock>);
 
 impl LockRanges {
-    /// Takes the range of `request` from its owner. Returns whether the owner had a lock there.
+    /// Unlocks the range of `request` for the request's owner. Returns whether the owner had a lock there.
     pub(super) fn remove(&mut self, request: &FileLock) -> bool {
         let is_hit = |it: &mut FileLock| it.has_owner_of(request) && it.overlaps(request);
         let hit = Vec::from_iter(self.0.extract_if(.., is_hit));
@@ -79,7 +79,7 @@ impl LockRanges {
         !hit.is_empty()
     }
 
-    /// Returns whether `request` turns a part of an exclusive lock into a shared one.
+    /// Returns whether `request` turns a part of an exclusive lock into a shared lock.
     #[must_use]
     pub(super) fn is_downgraded_by(&self, request: &FileLock) -> bool {
         let is_hit =
@@ -87,7 +87,7 @@ impl LockRanges {
         !request.is_exclusive && self.0.iter().any(is_hit)
     }
 
-    /// Adds a lock that excludes no other. It replaces what its owner had in the range.
+    /// Adds a lock that has no conflict. The new lock replaces the owner's earlier locks in the range.
     pub(super) fn insert(&mut self, mut new: FileLock) {
         self.remove(&new);
         self.0.retain(|old| {

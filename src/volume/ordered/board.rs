@@ -20,7 +20,7 @@ use crate::model::lease::tenure::{LeasePurpose, LeaseTenure};
 use crate::volume::VolumeResult;
 use crate::volume::error::VolumeError;
 
-/// How often a waiting thread looks at the clock and at its program's signals.
+/// How often a waiting thread checks the clock and the requesting program's signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The latest failure of a keeper, numbered so that a waiter can tell news from the past.
@@ -57,7 +57,7 @@ struct BoardState {
     changes: u64,
     /// The commits that wait for the voters, oldest first.
     proposed: Vec<Dot>,
-    /// The folders do not show the proposal, so they must not build on the shared view either.
+    /// The folders do not show the proposal, so changes in the folders must not build on the shared view either.
     is_proposal_hidden: bool,
     /// A client has the ordered directories to itself.
     is_reserved: bool,
@@ -77,8 +77,8 @@ pub struct LeaseBoard {
     changed: Condvar,
     /// Wakes the keepers.
     pub stirred: Notify,
-    /// Read-locked from before a request's commit until the answer is on the board, so that the
-    /// voters get both or neither.
+    /// Read-locked from before a request's commit until the answer is on the board, so that the voters get the commit
+    /// and the answer together.
     pub answering: RwLock<()>,
     is_in_use: AtomicBool,
     /// This node votes, and so must keep the current content of the directories.
@@ -111,7 +111,7 @@ impl Drop for LeaseTicket {
 pub struct LeaseGuard {
     board: Arc<LeaseBoard>,
     lease: LeaseId,
-    /// For locks, the generation in which they count.
+    /// For a guard of locks, the generation in which the locks count.
     lock_generation: Option<u64>,
 }
 
@@ -162,7 +162,7 @@ impl Drop for BoardReservation {
     }
 }
 
-/// Makes repetitions of a request wait until the first one has ended.
+/// Makes repetitions of a request wait until the first request has ended.
 #[derive(Debug)]
 pub struct RequestClaim(Arc<LeaseBoard>, [u8; 16]);
 
@@ -204,7 +204,7 @@ impl LeaseBoard {
         self.announce(state);
     }
 
-    /// Looks at a lease. Returns `None` if its directory is not ordered.
+    /// Reads the tenure of a lease. Returns `None` if the lease's directory is not ordered.
     pub fn inspect<T>(
         &self,
         lease: LeaseId,
@@ -216,7 +216,7 @@ impl LeaseBoard {
         ))
     }
 
-    /// Changes a lease, and wakes everyone who waits.
+    /// Changes a lease, and wakes all waiters.
     pub fn update<T>(
         &self,
         lease: LeaseId,
@@ -297,8 +297,8 @@ impl LeaseBoard {
         Ok(None)
     }
 
-    /// Waits for a lease. Only the locks of another node are waited for beyond one failed attempt,
-    /// and those for `patience`.
+    /// Waits for a lease. One failed attempt ends the wait, unless locks on another node are the cause. The wait for
+    /// such locks lasts up to `patience`.
     ///
     /// # Errors
     /// Fails with the keeper's refusal, or if the program is interrupted.
@@ -322,7 +322,7 @@ impl LeaseBoard {
         )
     }
 
-    /// Calls `attempt` after each change until it has a result.
+    /// Calls `attempt` after each change until `attempt` returns a result.
     fn poll<T>(
         &self,
         mut attempt: impl FnMut() -> Result<Option<T>, LeaseRefusal>,
@@ -359,7 +359,7 @@ impl LeaseBoard {
     /// Makes the locks under a lease stop counting.
     pub(super) fn lose_locks(&self, lease: LeaseId) {
         let mut state = self.lock();
-        // The voters may never get these answers, so their requests must not succeed.
+        // The voters may never get these answers, so the answered requests must not succeed.
         if state.answers.extract_if(.., |it| it.lease == lease).count() > 0 {
             state.withdrawals += 1;
         }
@@ -426,7 +426,7 @@ impl LeaseBoard {
         self.announce(state);
     }
 
-    /// Ends the waits for all commits except those that are still proposed.
+    /// Ends the waits for the commits that are no longer proposed.
     pub(in crate::volume) fn retain_proposed(&self, is_proposed: impl Fn(&Dot) -> bool) {
         let mut state = self.lock();
         state.proposed.retain(is_proposed);
@@ -447,8 +447,8 @@ impl LeaseBoard {
         self.lock().withdrawals
     }
 
-    /// Returns the fencing numbers under which to propose. Returns `None` if a lease is missing, or if
-    /// changes were set aside since the count was `withdrawals`: those must not get a later number.
+    /// Returns the fencing numbers under which to propose. Returns `None` if a lease is missing, or if changes were set
+    /// aside since the count was `withdrawals`: such changes must not get a later fencing number.
     #[must_use]
     pub fn fences_for(
         &self,
@@ -464,7 +464,7 @@ impl LeaseBoard {
             .filter(|_| state.withdrawals == withdrawals)
     }
 
-    /// Tells those who wait for the voters why the last attempt has failed.
+    /// Tells the operations that wait for the voters why the last attempt has failed.
     pub fn report_unconfirmed(&self, why: String) {
         let mut state = self.lock();
         state

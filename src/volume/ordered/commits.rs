@@ -147,11 +147,11 @@ impl VolumeWorker<'_> {
         shown
     }
 
-    /// Returns a new shared view together with what the folders are to show.
+    /// Returns a new shared view together with the view that the folders are to show.
     pub(in crate::volume) fn pair_views(&self, shared: &View) -> ViewPair {
         let proposal = self.volume.lock().ordered.proposal.clone();
         let shown = proposal.map(|it| it.shown_view(&self.volume.store.commit_context(), shared));
-        // The shared view must move in any case, because its commit is durable.
+        // The shared view must move in any case, because the commit is durable.
         let shown = shown.unwrap_or_else(|| Ok(shared.clone())).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot merge the changes of an ordered directory with the others");
             self.volume.lock().view.clone()
@@ -162,8 +162,8 @@ impl VolumeWorker<'_> {
         }
     }
 
-    /// Sets the proposal aside if the next shared view has another node's change of the same directory.
-    /// The keeper would find out a moment later, but the folders must not show the two merged.
+    /// Sets the proposal aside if the next shared view has another node's change of the same directory. The keeper
+    /// would find out a moment later, but the folders must not show a merge of the two changes.
     pub(in crate::volume) fn set_aside_if_replaced(&mut self, shared: &View) {
         let volume = self.volume;
         let Some(proposal) = volume.lock().ordered.proposal.clone() else {
@@ -193,7 +193,8 @@ impl VolumeWorker<'_> {
         }
     }
 
-    /// Admits heads. If they include proposed commits, tells the peers and those who wait for the voters.
+    /// Admits heads. If the heads include proposed commits, tells the peers and the operations that wait for the
+    /// voters.
     pub(in crate::volume) fn admit_and_announce(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         let volume = self.volume;
         let proposal = volume

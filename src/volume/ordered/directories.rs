@@ -1,7 +1,7 @@
 //! Begins and ends the ordering of directories in the inode table.
 //!
-//! Invariant: an inode changes its lease only while all its changes are committed, so no change is
-//! torn between the two branches. Threads: the volume's.
+//! Invariant: an inode changes its lease only while all changes of the inode are committed, so no change is torn
+//! between the two branches. Threads: the volume's.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::volume::worker::VolumeWorker;
 use crate::volume::writer::CommitWriter;
 use crate::volume::{Volume, VolumeResult};
 
-/// How often the worker commits before it gives up on a program that keeps writing.
+/// How often the worker commits before giving up on a program that keeps writing.
 const COMMITS_MAX: usize = 4;
 
 /// Lists the inodes whose lease differs under `directories`.
@@ -44,7 +44,7 @@ fn list_reassigned(
 }
 
 impl VolumeWorker<'_> {
-    /// Makes exactly `directories` ordered. Unaccepted changes of the others are set aside.
+    /// Makes exactly `directories` ordered. Unaccepted changes in formerly ordered directories are set aside.
     pub(super) fn set_directories(
         &mut self,
         directories: Vec<OrderedDirectory>,
@@ -74,7 +74,7 @@ impl VolumeWorker<'_> {
             for (ino, lease) in reassigned {
                 let inode = table.inode_mut(ino)?;
                 inode.lease = lease;
-                // The kernel has cached these for good, and must now ask every time.
+                // The kernel has cached the entries and the content for good, and must now ask every time.
                 let names = inode.children.keys().cloned();
                 stale.extend(names.map(|name| CacheInvalidation::Entry { dir: ino, name }));
                 stale.push(CacheInvalidation::Content { ino });

@@ -1,4 +1,4 @@
-//! What the rest of the node does with the ordered directories of a volume.
+//! The interface through which the rest of the node uses the ordered directories of a volume.
 //!
 //! Threads: any that may block, but not the volume's.
 
@@ -25,21 +25,21 @@ use crate::volume::{Volume, VolumeResult};
 
 /// How long a change waits while programs on another node hold locks.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// More bytes of objects are fetched by the voters instead of being sent along.
+/// The most bytes of objects that are sent with a proposal. The voters fetch the objects of a larger proposal.
 const SENT_BYTES_MAX: usize = 512 << 10;
 
 /// On which branch a client's commit goes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum CommitMode {
-    /// The node's own housekeeping, which no lease holds up.
+    /// The node's own housekeeping. No lease holds the commit up.
     #[default]
     Unchecked,
     /// The commit fails if it changes an ordered directory.
     Ordinary,
-    /// The commit changes one ordered directory and nothing else. Further commits can build on it.
+    /// The commit changes one ordered directory and nothing else. Further commits can build on the commit.
     Within(LeaseId),
-    /// The commit may change these directories and other paths, so nothing may build on it until the
-    /// voters have accepted it.
+    /// The commit may change these directories and other paths, so nothing may build on the commit before the voters
+    /// accept.
     Across(BTreeSet<LeaseId>),
 }
 
@@ -54,14 +54,14 @@ pub struct OrderedAccess {
     _reservation: Option<BoardReservation>,
 }
 
-/// What the voters are to accept next.
+/// The commits and answers that the voters are to accept next.
 #[derive(Debug, Default)]
 pub struct ProposalSnapshot {
     /// The leases under which the commits and answers were made.
     pub leases: BTreeSet<LeaseId>,
     /// The last commit.
     pub head: Option<OrderedHead>,
-    /// Each commit with its objects, unless those are too many.
+    /// Each commit with its objects. Empty if the objects are too many.
     pub packs: Vec<(OrderedHead, Vec<u8>)>,
     /// The shared commits on which the proposal builds.
     pub base: Vec<Dot>,
@@ -103,7 +103,7 @@ impl<'a> OrderedVolume<'a> {
         }
     }
 
-    /// Lists the directories whose large files this node keeps because it votes.
+    /// Lists the directories whose large files this node keeps as a voter.
     #[must_use]
     pub fn voted_paths(self) -> Vec<VolumePath> {
         match self
@@ -155,7 +155,7 @@ impl<'a> OrderedVolume<'a> {
         Ok(!directory_ids(at, path)?.is_empty())
     }
 
-    /// Returns the leases of the directories that contain `path` or lie below it.
+    /// Returns the leases of the directories at, above or below `path`.
     #[must_use]
     pub fn leases_around(self, path: &VolumePath) -> BTreeSet<LeaseId> {
         let all = self.directories().into_iter();
@@ -172,8 +172,8 @@ impl<'a> OrderedVolume<'a> {
             || (table.ordered.proposal.as_ref()).is_some_and(|it| it.leases().contains(&lease))
     }
 
-    /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not
-    /// accept those, because a repetition would be applied again.
+    /// Returns whether an earlier run has proposed requests whose answers are lost. The voters must not accept such a
+    /// proposal, because a repeated request would be applied again.
     #[must_use]
     pub fn has_lost_answers(self) -> bool {
         let table = self.0.lock();
@@ -181,8 +181,8 @@ impl<'a> OrderedVolume<'a> {
             .is_some_and(|it| it.is_inherited && it.record.terms.needs_answers)
     }
 
-    /// Commits the changes in ordered directories, and waits until the voters have accepted them.
-    /// Without `with_open_files`, a file that is still being written stays out, unless a name depends on it.
+    /// Commits the changes in ordered directories, and waits until the voters have accepted the changes. Without
+    /// `with_open_files`, a file that is still being written stays out, unless a name depends on the file.
     ///
     /// # Errors
     /// See [`LeaseBoard::await_voters`]. Also fails if the commit does.
@@ -219,7 +219,7 @@ impl<'a> OrderedVolume<'a> {
         let (board, deadline) = (self.board(), std::time::Instant::now() + patience);
         let leases = mode.leases();
         loop {
-            // All nodes take leases in the same order, so none waits for another in a circle.
+            // All nodes take leases in the same order, so no cycle of waiting nodes can form.
             let guards = leases.iter().map(|it| board.enter(*it, patience));
             let (mut reservation, guards) = (None, guards.collect::<VolumeResult<Vec<_>>>()?);
             let withdrawals = board.withdrawal_count();
@@ -274,7 +274,7 @@ impl<'a> OrderedVolume<'a> {
         }
     }
 
-    /// Returns what waits for the voters, if anything does.
+    /// Returns the commits and answers that wait for the voters, if any.
     ///
     /// # Errors
     /// Fails if the proposal cannot be read.
@@ -347,7 +347,7 @@ impl<'a> OrderedVolume<'a> {
         lost.map(|it| it.1.pid).collect()
     }
 
-    /// Keeps the objects of another node's proposal through prunes, until that node proposes again.
+    /// Keeps the objects of another node's proposal through prunes, until the same node proposes again.
     pub fn keep_proposal(self, node: NodeId, head: Oid) {
         lock(&self.0.proposals_of_others).insert(node, head);
     }
@@ -377,7 +377,7 @@ impl<'a> OrderedVolume<'a> {
     }
 }
 
-/// Words a failure to get earlier changes accepted, for a client that has not changed anything yet.
+/// Rewords a failure to get earlier changes accepted, for a client that has not changed anything yet.
 fn refuse_unchanged(error: VolumeError) -> VolumeError {
     match error {
         VolumeError::Lease(LeaseRefusal::Unconfirmed(why)) => LeaseRefusal::Unavailable(why).into(),

@@ -1,6 +1,6 @@
-//! The commits that wait for the voters: how they are written, shown, and admitted in the end.
+//! Writes, shows and finally admits the commits that wait for the voters.
 //!
-//! Invariant: each commit of a proposal descends from the one before it. Threads: the volume's.
+//! Invariant: each commit of a proposal descends from the previous commit. Threads: the volume's.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::volume::{VolumeResult, derive};
 #[derive(Clone, Debug)]
 pub(in crate::volume) struct ProposedCommit {
     pub(in crate::volume) head: HeadInfo,
-    /// The commit's new objects, if they are few.
+    /// The commit's new objects, if there are only a few.
     pub(in crate::volume) pack: Option<Vec<u8>>,
     pub(in crate::volume) leases: BTreeSet<LeaseId>,
 }
@@ -31,7 +31,7 @@ pub struct PendingProposal {
     pub(in crate::volume) tip: View,
     /// Oldest first, and never empty.
     pub(in crate::volume) commits: Vec<ProposedCommit>,
-    /// What the journal says about the last commit.
+    /// The journal's record of the last commit.
     pub(in crate::volume) record: ProposalRecord,
     /// An earlier run has made the proposal.
     pub(in crate::volume) is_inherited: bool,
@@ -46,7 +46,7 @@ impl PendingProposal {
             .collect()
     }
 
-    /// Returns the proposal that the journal ends with, unless `shared` contains it.
+    /// Returns the last proposal in the journal, unless `shared` contains the proposal.
     pub(in crate::volume) fn recover(
         context: &CommitContext<'_>,
         entries: &[(u64, JournalEntry)],
@@ -101,7 +101,7 @@ impl PendingProposal {
         Ok(joined.unwrap_or_else(|| shared.clone()))
     }
 
-    /// Returns what the folders show beside a shared view.
+    /// Returns the view that the folders show while `shared` is the shared view.
     pub(in crate::volume) fn shown_view(
         &self,
         context: &CommitContext<'_>,
@@ -114,7 +114,7 @@ impl PendingProposal {
     }
 }
 
-/// A shared view, and what the folders show beside it.
+/// A shared view, and the matching view that the folders show.
 #[derive(Debug)]
 pub(in crate::volume) struct ViewPair {
     pub(in crate::volume) shared: View,

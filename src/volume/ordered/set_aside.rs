@@ -51,7 +51,7 @@ pub fn has_content(volume_dir: &Path, path: &VolumePath) -> bool {
     list(volume_dir).iter().any(|it| it.join(&below).exists())
 }
 
-/// Writes the files that a proposal has changed. Returns their directory, if there are changes.
+/// Writes the files that a proposal has changed. Returns the new directory, if there are changes.
 fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<PathBuf>> {
     let view = proposal.join(&volume.store.commit_context(), &proposal.shared)?;
     let (changes, is_complete) = volume.changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
@@ -117,7 +117,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
 }
 
 impl InodeTable {
-    /// Takes the names from the selected open files, and makes their further requests fail.
+    /// Takes the names from the selected open files, and makes further requests on the files fail.
     pub(super) fn revoke(
         &mut self,
         is_selected: impl Fn(&Self, &VolumeInode) -> bool,
@@ -143,8 +143,8 @@ impl InodeTable {
 }
 
 impl VolumeWorker<'_> {
-    /// Ends the locks and the unaccepted changes under a lease that another node has had. The commits of
-    /// a proposal build on each other, so the changes of the volume's other leases go too.
+    /// Ends the locks and the unaccepted changes under a lease that another node has had. The commits of a proposal
+    /// build on each other, so the changes under the volume's other leases are set aside too.
     pub(in crate::volume) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
         let (volume, board) = (self.volume, self.volume.ordered().board());
         let (proposal, exported, mut table) = loop {
@@ -154,7 +154,7 @@ impl VolumeWorker<'_> {
                 board.lose_locks(lost);
                 return Ok(());
             };
-            // New operations stay out from here on, so only those in progress can repeat the loop.
+            // New operations stay out from here on, so only operations in progress can repeat the loop.
             for directory in volume.ordered().directories() {
                 board.update(directory.lease, |it, _| {
                     it.fence().map(|fence| it.lose(fence))

@@ -1,4 +1,4 @@
-//! Recovers the changes of ordered directories as a proposal. The voters decide later what becomes of it.
+//! Recovers the changes of ordered directories as a proposal. The voters decide on the proposal later.
 
 use super::JournalTail;
 use crate::storage::journal::{ProposalRecord, ProposalTerms};
@@ -39,7 +39,7 @@ pub(super) struct ProposalReplay<'a> {
 }
 
 impl ProposalReplay<'_> {
-    /// Commits `tail` on top of an earlier proposal. Returns the result, and what the folders show.
+    /// Commits `tail` on top of an earlier proposal. Returns the new proposal, and the view that the folders show.
     pub(super) fn run(
         &self,
         mut proposal: Option<PendingProposal>,

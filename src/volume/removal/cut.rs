@@ -1,7 +1,7 @@
 //! Plans and commits the cut that a retention policy asks for.
 //!
-//! Planning reads the whole kept history, so it runs on the caller's thread. The worker only checks
-//! that the plan still holds, and commits the note.
+//! Planning reads the whole kept history, and so runs on the caller's thread. The worker only checks that the plan
+//! still holds, and commits the note.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub struct CutPlan {
     pub(in crate::volume) removals: Arc<HistoryRemovals>,
     /// The points, the snapshots and the patterns of the cut.
     pub cut: HistoryCut,
-    /// Whether the cut differs from the current one in more than its own notes.
+    /// Whether the cut differs from the current cut in more than the notes of cuts.
     pub is_new: bool,
     /// The record commits that stay, without the snapshots.
     pub kept_commits: u64,
@@ -55,7 +55,7 @@ pub struct CutPlan {
 pub struct HistoryUsage {
     /// The folder, its kept history and the snapshots.
     pub kept_bytes: u64,
-    /// What only other branches and tags need.
+    /// The space that only other branches and tags need.
     pub ref_bytes: u64,
 }
 
@@ -161,7 +161,7 @@ impl HistoryRemover {
                 stamp,
                 seen,
             });
-            // An earlier point stays if it is concurrent with the new one.
+            // An earlier point stays if it is concurrent with the new point.
             points = latest_points(points);
             let expired = ancestry(&history, &history[at].parents);
             expired_commits = expired.into_iter().filter(|it| *it).count() as u64;
@@ -194,8 +194,8 @@ impl HistoryRemover {
         })
     }
 
-    /// Returns whether more than the notes of cuts lies between the cut and `record`. Otherwise
-    /// each note would cause the next one.
+    /// Returns whether more than the notes of cuts lies between the cut and `record`. Without this check, each note
+    /// would cause the next note.
     fn differs_from_points(
         &self,
         view: &View,
@@ -212,7 +212,7 @@ impl HistoryRemover {
         Ok(true)
     }
 
-    /// Works out what a plan keeps. Reads the whole kept history.
+    /// Works out the history that a plan keeps. Reads the whole kept history.
     pub(in crate::volume) fn complete_plan(&self, plan: &CutPlan) -> VolumeResult<KeptHistory> {
         self.find_kept_history(&plan.view, &plan.removals, plan.cut.clone())
     }
@@ -229,14 +229,14 @@ impl HistoryRemover {
         let (view, removals) = (self.store.view(), self.removals()?);
         let (objs, cut) = (&*view.stage, &kept.cut);
         let notes = |of: &HistoryRemovals| Vec::from_iter(of.cuts.iter().map(|it| it.0.to));
-        // The new note replaces all others, so it must have been planned with each of them. A head
-        // that builds on a commit before the point needs that commit.
+        // The new note replaces all other notes, so the plan must have known every current note. A head that builds on
+        // a commit before the point needs the older commit.
         if notes(&removals) != notes(planned)
             || !late_heads(objs, view.heads.iter(), &cut.points, &cut.examined)?.is_empty()
         {
             return Ok(false);
         }
-        // Folder commits since the plan only extend what is kept, but a push can reach further back.
+        // Folder commits since the plan only extend the kept history, but a push can reach further back.
         if has_unexamined_push(objs, &view.heads, &cut.examined)? {
             kept = self.find_kept_history(&view, &removals, kept.cut)?;
         }
@@ -255,7 +255,7 @@ impl HistoryRemover {
         kept: KeptHistory,
     ) -> VolumeResult<HistoryUsage> {
         let (objs, mut removed) = (&*plan.view.stage, kept.removed_objects(&plan.removals));
-        // The first walk stops at these edges, so the second finds what only refs need.
+        // The first walk stops at these edges, so the second walk finds the objects that only refs need.
         removed.edges.extend(&kept.ref_edges);
         let mut live = LiveObjects::new(self.repo.clone(), Arc::new(removed));
         let heads = plan.view.head_ids().into_iter().chain(kept.anchors());

@@ -1,4 +1,4 @@
-//! Works out which commits and blobs a cut keeps, and from that the content of the cut's note.
+//! Works out which commits and blobs a cut keeps, and derives the content of the cut's note.
 //!
 //! Invariant: a node that has only the closure of the note and of the heads, up to the absent
 //! commits, can merge, export and browse every kept state.
@@ -47,7 +47,7 @@ pub(super) struct RecordOutline {
 }
 
 impl RecordOutline {
-    /// Returns what tells the commit from others that differ only in the notes of cuts.
+    /// Returns a key that is equal for commits that differ only in the notes of cuts.
     pub(super) fn without_cuts(
         &self,
         src: RecordStore<'_>,
@@ -72,8 +72,8 @@ impl From<RecordCommit> for RecordOutline {
     }
 }
 
-/// Walks back from `tips` to the commits for which `ends` holds. Returns the commits before those
-/// in ascending stamp order, and the ending commits themselves.
+/// Walks back from `tips` to the commits for which `ends` holds. Returns the commits passed on the way, in ascending
+/// stamp order, and the ending commits.
 pub(super) fn walk_records(
     objs: &dyn ObjectStore,
     mut tips: Vec<Oid>,
@@ -108,11 +108,11 @@ pub(super) fn records_since(
     walk_records(&*view.stage, tips, is_cut)
 }
 
-/// A cut, with what its note must keep reachable.
+/// A cut, with the objects that the cut's note must keep reachable.
 #[derive(Debug, Clone)]
 pub(in crate::volume) struct KeptHistory {
     pub(in crate::volume) cut: HistoryCut,
-    /// Blobs that only records name. The commits that kept them reachable are cut off.
+    /// Blobs that only records name. The commits that kept the blobs reachable are cut off.
     pub(super) blobs: BTreeSet<Oid>,
     /// The manifests of the large files among `blobs`.
     pub(super) trees: BTreeSet<Oid>,
@@ -179,8 +179,8 @@ impl KeptRoots {
                 let Some(id) = peeled_commit(objs, value.to)? else {
                     continue;
                 };
-                // The next push is compared with the pusher's state, which needs its files but not
-                // its past.
+                // The next push is compared with the pusher's state. The comparison needs the state's files, but not
+                // the state's history.
                 if name == PUSHED_STATE {
                     let pusher = commit::decode(objs, &id)?;
                     self.recent.extend(pusher.head.content);
@@ -194,7 +194,7 @@ impl KeptRoots {
                         self.expired.extend(git_commit::read(objs, &id)?.parents);
                     }
                 } else if !ref_name::is_internal(&name) || name == DEFAULT && values.len() > 1 {
-                    // The note of a branch that lost the race to be the default holds that branch.
+                    // If a branch lost the race to be the default, the note of the branch holds the branch.
                     self.complete.insert(id);
                 } else {
                     self.single.insert(id);
@@ -206,7 +206,7 @@ impl KeptRoots {
 }
 
 impl HistoryRemover {
-    /// Completes `cut`, of which the points, the snapshots and the patterns are given.
+    /// Completes `cut`, which has only the points, the snapshots and the patterns so far.
     pub(super) fn find_kept_history(
         &self,
         view: &View,
@@ -244,7 +244,7 @@ impl HistoryRemover {
         let (mut absent, mut ref_edges) = (BTreeSet::new(), Vec::new());
         for &child in &kept {
             for parent in git_commit::read_exact(objs, &child)?.parents {
-                // An edge stays cut, because some node may have pruned behind it.
+                // An edge stays cut, because some node may have pruned behind the edge.
                 if !kept.contains(&parent) || objs.hides_parent(&child, &parent) {
                     absent.insert(AbsentParent { child, parent });
                 } else if for_refs.contains(&parent) {
@@ -274,7 +274,7 @@ impl HistoryRemover {
         [records, snapshots, old_parents]: [&[RecordOutline]; 3],
     ) -> VolumeResult<KeptRoots> {
         let (mut roots, mut ref_blobs) = (KeptRoots::default(), BTreeMap::new());
-        // Nodes merge with the content commit, and clones have its exported form.
+        // Nodes merge with the content commit, and clones have the exported form.
         let both_forms = |record: &RecordOutline| match record.content {
             Some(id) => VolumeResult::Ok(vec![id, self.export.commit_in(&view.heads, id)?]),
             None => Ok(Vec::new()),
@@ -315,7 +315,7 @@ impl HistoryRemover {
         let mut seeds = Vec::new();
         for content in contents {
             let known = self.export.known(content)?;
-            // A pushed commit is exported as it is, which any node can work out.
+            // A pushed commit is exported unchanged, so any node can compute the exported form.
             let Some((exported, status)) = known.filter(|it| it.1 != ExportStatus::Pushed) else {
                 continue;
             };
@@ -369,13 +369,13 @@ impl HistoryRemover {
     }
 }
 
-/// Visits the content that `states` name. Reads only what each state changes in the one before.
+/// Visits the content that `states` name. Reads only the differences between consecutive states.
 pub(super) fn visit_contents(
     objs: &dyn ObjectStore,
     states: impl Iterator<Item = RecordState>,
     mut visit: impl FnMut((FileKind, Oid)) -> RecordResult<()>,
 ) -> RecordResult<()> {
-    // A cache of its own, so that the walk does not evict the records of the folder.
+    // A separate cache, so that the walk does not evict the records of the folder.
     let cache = TrieCache::new(NODES_BYTES_MAX);
     let src = RecordStore::new(objs, &cache);
     let mut before = trie::empty::<Record>(src)?;

@@ -1,7 +1,7 @@
 //! Spares from a prune the commits before a cut that this node's own clock and policy still keep.
 //!
-//! A note says what the replicated history lacks. It is no order to delete: its author may have had
-//! a wrong clock or an outdated policy.
+//! A note says what the replicated history lacks. The note is no order to delete: the author may have had a wrong clock
+//! or an outdated policy.
 //!
 //! Invariant: a commit leaves the disk only once a later commit has been on this node for the
 //! policy's period. Threads: any that may block, and the worker.
@@ -27,15 +27,15 @@ use crate::volume::VolumeResult;
 /// The commits that a prune spares.
 #[derive(Debug, Default)]
 pub struct LocalHistoryPlan {
-    /// What the node records of the plan.
+    /// The part of the plan that the node records.
     pub history: LocalHistory,
-    /// The spared records, including those of the snapshots.
+    /// The spared records, including the records of the snapshots.
     records: Vec<RecordOutline>,
-    /// The records with their content commits, and the pushed commits between those.
+    /// The records with their content commits, and the pushed commits in between.
     commits: BTreeSet<Oid>,
 }
 
-/// Returns the commits among `heads` that no other one has seen.
+/// Returns the commits among `heads` that no other head has seen.
 fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Vec<Oid>> {
     let all = heads.iter().map(|id| commit::decode(objs, id));
     let all = all.collect::<RecordResult<Vec<_>>>()?;
@@ -46,13 +46,13 @@ fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Ve
 }
 
 impl HistoryRemover {
-    /// Returns what this node keeps of the history before the cut.
+    /// Returns the part of the history before the cut that this node keeps.
     #[must_use]
     pub fn local_history(&self) -> LocalHistory {
         LocalHistory::load(self.repo.path())
     }
 
-    /// Returns the time from which the replicated history has every state, if it is cut.
+    /// Returns the time from which the replicated history has every state, if the history is cut.
     #[must_use]
     pub fn complete_from_ms(&self, removals: &HistoryRemovals) -> Option<u64> {
         removals
@@ -60,8 +60,8 @@ impl HistoryRemover {
             .map(|it| it.ms)
     }
 
-    /// Finds the stored commits before the cut of `removals` that `rule` keeps at `now_ms`. Without a
-    /// rule, all of them stay.
+    /// Finds the stored commits before the cut of `removals` that `rule` keeps at `now_ms`. Without a rule, all such
+    /// commits stay.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
@@ -74,7 +74,7 @@ impl HistoryRemover {
         if removals.points.is_empty() {
             return Ok(LocalHistoryPlan::default());
         }
-        // This store follows parents across the cut, as far as the disk has them.
+        // This store follows parents across the cut, as far as the parents are on the disk.
         let (objs, before) = (&StoredHistory(&self.repo), self.local_history());
         let mut tips = self.store.view().head_ids();
         tips.extend(removals.points.iter().map(|point| point.commit));
@@ -98,7 +98,7 @@ impl HistoryRemover {
         }
         let shared = removals.snapshots();
         let is_shared = |id: &Oid| shared.iter().any(|it| it.commits.contains(id));
-        // The note keeps these commits for all nodes, so they are no history of this node alone.
+        // The note keeps these commits for all nodes, so the commits are no local history.
         if spared.iter().all(|at| is_shared(&records[*at].id)) {
             spared.clear();
         }
@@ -146,7 +146,7 @@ impl HistoryRemover {
         now_ms: u64,
     ) -> VolumeResult<Vec<KeptSnapshot>> {
         let (objs, shared) = (&StoredHistory(&self.repo), removals.snapshots());
-        // A note replaces the earlier notes, and can drop their snapshots.
+        // A note replaces the earlier notes, and can drop the earlier snapshots.
         let earlier = HistoryRemovals::read(objs, records.iter().map(|it| it.state.refs))?;
         let mut known: BTreeSet<KeptSnapshot> = earlier.snapshots().into_iter().cloned().collect();
         known.extend(before.snapshots);
@@ -183,7 +183,7 @@ impl HistoryRemover {
         Ok(kept.into_iter().rev().collect())
     }
 
-    /// Marks the commits of a plan, and the content that only their records name.
+    /// Marks the commits of a plan, and the content that only the plan's records name.
     pub(super) fn mark_local_history(
         &self,
         plan: &LocalHistoryPlan,

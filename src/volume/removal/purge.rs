@@ -1,8 +1,8 @@
 //! Plans a purge, and makes the changes of its commit.
 //!
-//! The commit removes the files that have purged content. It also acts as a forced push of the
-//! history that clones see, written anew without that content. Record commits are signed and stay
-//! as they are: the prune leaves them with missing blobs.
+//! The commit removes the files that have purged content. The commit also acts as a forced push of the history that
+//! clones see, written anew without the purged content. Record commits are signed and stay unchanged, so after the
+//! prune they have missing blobs.
 
 mod chunks;
 mod late;
@@ -42,7 +42,7 @@ use crate::volume::writer::CommitWriter;
 /// What a user asks to purge.
 #[derive(Clone, Debug)]
 pub enum PurgeSelection {
-    /// All versions of a path, or with a time only the earlier ones that are no longer current.
+    /// All versions of a path. With a time, only the earlier versions that are no longer current.
     Versions(VolumePath, Option<u64>),
     /// One version of a file: its path, its time, its type and its blob.
     Version(VolumePath, u64, FileKind, Oid),
@@ -68,8 +68,8 @@ pub struct PurgedVersion {
 pub struct PurgePlan {
     /// The content to remove, oldest first.
     pub versions: Vec<PurgedVersion>,
-    /// Files of the folder outside the selection that have selected content. With a time, their
-    /// content is left out of the plan. Otherwise the purge would remove the files.
+    /// Files of the folder outside the selection that have selected content. With a time, the content of such files is
+    /// left out of the plan. Otherwise the purge would remove the files.
     pub shared_with: BTreeSet<VolumePath>,
     /// The paths outside the selection whose history loses content, each with a branch or tag that
     /// has the content there now.
@@ -92,7 +92,7 @@ impl PurgePlan {
 #[derive(Debug, Default)]
 pub(super) struct ActivePurge {
     blobs: HashSet<Oid>,
-    /// The heads that have seen the purge. Purged content in them was written again on purpose.
+    /// The heads that have seen the purge. Purged content in such a head was written again on purpose.
     informed: Vec<HeadInfo>,
     /// The places in commits, and the files of the view, that keep one of `blobs`.
     spared: HashSet<PlacedBlob>,
@@ -158,7 +158,7 @@ pub(super) struct RewrittenHistory {
     ref_names: Vec<String>,
 }
 
-/// Returns the records of a state that have any of `blobs`, each with those blobs.
+/// Returns the records of a state that have any of `blobs`, each with the matching blobs.
 fn records_with(
     src: RecordStore<'_>,
     state: &RecordState,
@@ -216,7 +216,7 @@ impl HistoryRemover {
     ) -> VolumeResult<PurgePlan> {
         let (view, removals) = (self.store.view(), self.removals()?);
         let mut plan = self.select_content(&view, &removals, selection)?;
-        // The rewrite runs only to count its effects, and its objects are thrown away.
+        // The rewrite runs only to count the effects, and the new objects are thrown away.
         let scratch = view.new_stage();
         let objs = removals.cut_store(&scratch);
         let purges = [ActivePurge::of(&plan.order)];
@@ -235,7 +235,7 @@ impl HistoryRemover {
     ) -> VolumeResult<bool> {
         writer.commit(true)?;
         let (view, removals) = (self.store.view(), self.removals()?);
-        // A purge cannot be undone, so it removes only what the user has confirmed.
+        // A purge cannot be undone, so the purge removes only the content that the user has confirmed.
         let now = self.select_content(&view, &removals, selection)?;
         if now.order != plan.order
             || now.shared_with != plan.shared_with
@@ -325,7 +325,7 @@ impl HistoryRemover {
                 is_current: current.contains(id),
             });
         }
-        // Another form of a version is purged with that version, and is not listed a second time.
+        // Another form of a version is purged with the version, and is not listed a second time.
         plan.versions
             .retain(|it| it.is_current || !forms.contains_key(&it.blob));
         plan.versions.sort_by_key(|it| it.time_ms);
@@ -367,7 +367,7 @@ impl HistoryRemover {
         before_ms: Option<u64>,
     ) -> VolumeResult<()> {
         let (objs, mut spared) = (&*view.stage, FoundContents::default());
-        // With a time, what clones have now stays, even if the folder has another form of it.
+        // With a time, the content that clones have now stays, even if the folder has another form of the content.
         for content in view.contents().filter(|_| before_ms.is_some()) {
             let tree = git_commit::read(objs, &self.export.commit_in(&view.heads, content)?)?.tree;
             let mut exported = FoundContents::default();
@@ -440,7 +440,7 @@ impl HistoryRemover {
         next.apply(&self.store.commit_context(), view, stage, &changes)
     }
 
-    /// Rewrites the branches and tags, and the default branch as `lineage` has it.
+    /// Rewrites the branches and tags, and the default branch of the heads in `lineage`.
     pub(super) fn rewrite_history(
         &self,
         view: &View,
@@ -450,7 +450,7 @@ impl HistoryRemover {
     ) -> VolumeResult<RewrittenHistory> {
         // Refs to which the same purges apply share a filter, so common history is rewritten once.
         let mut filters: HashMap<Vec<usize>, HistoryFilter<'_>> = HashMap::new();
-        // A purge applies to what the commit `dot` brought, unless an informed head has that commit.
+        // A purge applies to the history that the commit `dot` brought, unless an informed head has the commit.
         let mut rewrite = |id: Oid, dot: Dot| {
             let applies = |at: &usize| !purges[*at].informed.iter().any(|head| head.has_seen(dot));
             match filters.entry((0..purges.len()).filter(applies).collect()) {
@@ -458,7 +458,7 @@ impl HistoryRemover {
                 Entry::Vacant(slot) => {
                     let all: Vec<_> = slot.key().iter().map(|at| &purges[*at]).collect();
                     let blobs = all.iter().flat_map(|it| &it.blobs).copied().collect();
-                    // A place is spared only if every purge that lists the blob spares it.
+                    // A place is spared only if every purge that lists the blob spares the place.
                     let is_spared = |place: &&PlacedBlob| {
                         let mut listing = all.iter().filter(|it| it.blobs.contains(&place.1));
                         listing.all(|it| it.spared.contains(*place))

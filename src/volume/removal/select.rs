@@ -1,7 +1,7 @@
 //! Finds all content that a path has had: in records, in git commits, and in exported form.
 //!
-//! A file brings along the versions that it had before it came to the path, as `cellfs log` lists
-//! them. Versions that a file got after it left the path are not selected.
+//! A file brings along the versions from before its arrival at the path, as in `cellfs log`. Versions that a file got
+//! after leaving the path are not selected.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -27,21 +27,21 @@ use crate::volume::VolumeResult;
 use crate::volume::paths::place_in_state;
 use crate::volume::view::{HeadInfo, View};
 
-/// One piece of content, where and when it was first seen.
+/// Where and when one piece of content was first seen.
 #[derive(Clone, Debug)]
 pub(super) struct FoundContent {
     pub(super) path: VolumePath,
     pub(super) time_ms: u64,
 }
 
-/// Content by the blob that git trees have for it.
+/// Content by its blob in git trees.
 #[derive(Debug, Default)]
 pub(super) struct FoundContents(pub(super) BTreeMap<Oid, FoundContent>);
 
 impl FoundContents {
     pub(super) fn add(&mut self, id: Oid, path: VolumePath, time_ms: u64) {
         let known = self.0.entry(id).or_insert(FoundContent { path, time_ms });
-        // git has only whole seconds, which must not make a version older than its record says.
+        // git has only whole seconds. The rounding must not make a version older than the record says.
         if time_ms / 1000 < known.time_ms / 1000 {
             known.time_ms = time_ms;
         }
@@ -92,7 +92,7 @@ impl RecordSearch<'_> {
                 .max();
             for (kind, blob) in contents_of(record) {
                 let own = record.all_versions().find(|it| it.blob == blob);
-                // Merged text has no stamp of its own, and counts as old as its latest input.
+                // Merged text has no stamp, and counts as old as the latest input.
                 if let Some(stamp) = own.map(|it| it.stamp).or(latest).filter(is_new) {
                     let version = (self.times.time_of(stamp).ms, kind, blob);
                     self.elsewhere.entry(id).or_default().push(version);
@@ -116,7 +116,7 @@ impl RecordSearch<'_> {
             stack.push((place.id, dirs[&place.parent].join(&place.name)));
         }
         while let Some((id, path)) = stack.pop() {
-            // A moved directory above the target brings its files to the target, too.
+            // A moved directory above the target can bring files to the target, too.
             if !path.starts_with(self.target) && !self.target.starts_with(&path) {
                 continue;
             }
@@ -168,7 +168,7 @@ pub(super) fn add_blobs_at(
     Ok(())
 }
 
-/// The part of a history that a purge examines: what the `informed` heads do not have.
+/// The part of a history that a purge examines: the commits that the `informed` heads do not have.
 pub(super) struct PurgeSearch<'a> {
     remover: &'a HistoryRemover,
     pub(super) view: &'a View,
@@ -263,8 +263,8 @@ impl<'a> PurgeSearch<'a> {
         Ok((search.found, search.files))
     }
 
-    /// Returns the blobs that stand for the same content as `originals`, each with its original:
-    /// what clones have in its place, such as text with other line endings, and git-lfs pointers.
+    /// Returns the blobs that stand for the same content as `originals`, each with its original. Such blobs are git-lfs
+    /// pointers, and the forms that clones have in place of an original, such as text with other line endings.
     pub(super) fn other_forms(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
         let (objs, mut forms, mut visited) = (&*self.view.stage, BTreeMap::new(), HashSet::new());
         for id in originals {

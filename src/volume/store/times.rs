@@ -30,7 +30,7 @@ pub(super) struct ArrivalWatch {
     opened: Instant,
     /// The heads at the last observation. Held during an observation.
     observed: Mutex<Vec<Oid>>,
-    /// The members whose clocks are off, each with its clock minus this node's clock.
+    /// The members whose clocks are off. The value is the member's clock minus this node's clock.
     skews_ms: Mutex<BTreeMap<NodeId, i64>>,
     author_times: Mutex<BTreeMap<Stamp, u64>>,
 }
@@ -53,8 +53,8 @@ impl VolumeStore {
         self.repo.commit_times()
     }
 
-    /// Returns the time of a commit with files. A git client's commit has its own date, unless that
-    /// date is in the future.
+    /// Returns the time of a commit with files. A git client's commit has its own date, unless the date is in the
+    /// future.
     pub(in crate::volume) fn content_time_ms(&self, commit: &GitCommit) -> u64 {
         let date_ms = u64::try_from(commit.seconds()).unwrap_or(0);
         let own = time_of_content(commit, self.repo.commit_times());
@@ -64,13 +64,13 @@ impl VolumeStore {
         )
     }
 
-    /// Names the members whose clocks are off, each with its clock minus this node's clock.
+    /// Names the members whose clocks are off. The value is the member's clock minus this node's clock.
     pub fn set_clock_skews(&self, skews_ms: BTreeMap<NodeId, i64>) {
         *lock(&self.arrivals.skews_ms) = skews_ms;
     }
 
-    /// Returns this node's clock for a commit that it is making, unless the stamp shows that time.
-    /// A retry gets the same answer, and so produces the same commit.
+    /// Returns this node's clock for a new commit, unless the stamp already shows the clock's time. A retry gets the
+    /// same answer, and so produces the same commit.
     pub(super) fn own_commit_ms(&self, stamp: Stamp) -> Option<u64> {
         if !stamp.hlc.is_borrowed() {
             return None;
@@ -91,7 +91,7 @@ impl VolumeStore {
         if view.heads.iter().map(|it| &it.id).eq(observed.iter()) {
             return times.update(|log| log.note_clock(clock::now_ms()));
         }
-        // Without their details, the commits are still recorded through the version vector.
+        // Even without details, the commits are recorded through the version vector.
         let commits = self.read_new_commits(&view).unwrap_or_else(|error| {
             tracing::warn!(volume = %self.name, %error, "cannot read the times of new commits");
             Vec::new()

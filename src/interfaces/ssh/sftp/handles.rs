@@ -1,7 +1,7 @@
 //! The open files and directories of an SFTP session.
 //!
-//! A file that is open for writing is a draft, which only this session sees. All handles to its path share
-//! it, because sshfs closes a file only some time after its program has. A close or an `fsync` saves it.
+//! A file that is open for writing is a draft, which only this session sees. All handles to the path share the draft,
+//! because sshfs closes a file only some time after the program's close. A close or an `fsync` saves the draft.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -87,7 +87,7 @@ impl HandleTable {
         unsaved.filter_map(|file| Some((file.path.as_ref()?, file)))
     }
 
-    /// Describes the draft at a path, if it differs from what the volume has.
+    /// Describes the draft at a path, if the draft has unsaved changes.
     pub(super) fn describe_unsaved(&self, path: &SftpPath) -> Option<SftpAttributes> {
         self.list_unsaved()
             .find(|it| it.0 == path)
@@ -161,14 +161,14 @@ impl HandleTable {
                 _slot: self.slots.clone().try_acquire_owned().map_err(is_full)?,
             };
             if file.is_shared {
-                // A client that may not write learns that before it sends anything.
+                // A client that may not write is refused before sending anything.
                 tree.check_draft(&file.opened_at)?;
             }
             if found.is_some() && has(open_flag::WRITE | open_flag::TRUNCATE) {
                 tree.check_overwrite(&file.opened_at).await?;
             }
             if has(open_flag::EXCLUSIVE) && found.is_none() && tree.is_ordered(&file.opened_at) {
-                // The name is a lock there, so the open itself must decide who gets it.
+                // The name is a lock there, so the open itself must decide which client gets the name.
                 file.save(tree, true).await?;
             }
             self.files.insert(key, file);
@@ -304,7 +304,7 @@ impl HandleTable {
         changed.and(self.close(tree, &handle).await)
     }
 
-    /// Returns the next entries of a directory, with the drafts among them.
+    /// Returns the next entries of a directory, including the drafts.
     pub(super) async fn list(
         &mut self,
         tree: &SftpTree<'_>,
@@ -338,7 +338,7 @@ impl HandleTable {
         }
     }
 
-    /// Takes the name from the open files at a path. They stay usable, and are never saved.
+    /// Takes the name from the open files at a path. The files stay usable, and are never saved.
     pub(super) fn detach(&mut self, path: &SftpPath) {
         for file in self.files.values_mut() {
             file.path.take_if(|it| it == path);

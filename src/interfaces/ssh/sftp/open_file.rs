@@ -26,13 +26,13 @@ pub(super) struct OpenSftpFile {
     pub(super) draft: Arc<Mutex<FileDraft>>,
     /// The mode and the time when the file was opened.
     pub(super) found: SftpAttributes,
-    /// What the next save sets.
+    /// The attributes that the next save sets.
     pub(super) attributes: WriteAttributes,
     pub(super) conditions: RequestConditions,
     pub(super) base: DraftBase,
     /// Where a temporary file belongs, also after the file has lost its name.
     pub(super) opened_at: SftpPath,
-    /// Whether it was opened for writing, so that later opens of its path share it.
+    /// Whether the file was opened for writing, so that later opens of the path share the file.
     pub(super) is_shared: bool,
     pub(super) is_unsaved: bool,
     pub(super) failure: Option<SftpFailure>,
@@ -88,7 +88,7 @@ impl OpenSftpFile {
         Ok(done.map_err(SftpFailure::failed)??)
     }
 
-    /// Changes the content, which then has at most `len` bytes unless it is longer already.
+    /// Changes the content. Afterwards the content has at most `len` bytes, or its earlier length if that was greater.
     async fn change(
         &mut self,
         tree: &SftpTree<'_>,
@@ -134,7 +134,7 @@ impl OpenSftpFile {
         self.change(tree, end, |draft| draft.append(content)).await
     }
 
-    /// Begins the draft again from what the volume has now.
+    /// Begins the draft again from the volume's current content.
     async fn reload(&mut self, tree: &SftpTree<'_>, path: &SftpPath) -> SftpResult<()> {
         let (content, tag) = match tree.find(path).await? {
             Some(_) => tree.open(path).await.map(|it| (it.0, Some(it.1)))?,
@@ -189,7 +189,7 @@ impl OpenSftpFile {
         self.found = self.describe();
         let mut saved = self.commit(tree, &path).await;
         if let Err(failure) = &saved {
-            // sshfs tells its program nothing about a close that fails.
+            // sshfs tells the calling program nothing about a failed close.
             let (path, why) = (path.to_bytes(), failure.message());
             tracing::warn!(path = ?String::from_utf8_lossy(&path), why, "an SFTP upload is not stored");
         } else if stays_open {

@@ -1,8 +1,8 @@
-//! The replicated record of the versions that a purge met without having listed them.
+//! The replicated record of the versions that a purge met but had not listed.
 //!
-//! A purge lists what its author has. A returning node can bring further versions, and notes for
-//! each whether it was removed or stays. A version that stays holds the purge until a later purge
-//! removes the version or a user accepts it. All functions here are pure.
+//! A purge lists the versions that the author has. A returning node can bring further versions, and notes for each
+//! version whether the version was removed or stays. A version that stays holds the purge until a later purge removes
+//! the version or a user accepts the version. All functions here are pure.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -47,7 +47,7 @@ pub struct UnlistedVersion {
 pub struct PurgeFindings {
     /// The name of the node that examined the versions.
     pub node: String,
-    /// The purges that the purge of the same commit extends. Empty if a user made that purge.
+    /// The purges that the purge of the same commit extends. Empty if a user made the commit's purge.
     #[serde(with = "oid_list")]
     pub extends: BTreeSet<Oid>,
     /// The versions.
@@ -55,7 +55,7 @@ pub struct PurgeFindings {
 }
 
 impl HistoryRemovals {
-    /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has none.
+    /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has no findings.
     #[must_use]
     pub fn findings_beside(&self, purge: &RefValue) -> Option<&PurgeFindings> {
         let found = self.findings.iter().find(|it| it.0.stamp == purge.stamp);
@@ -78,8 +78,8 @@ impl HistoryRemovals {
         notes.map(|note| note.to).chain([purge]).collect()
     }
 
-    /// Returns the purges that a node must finish before `purge` is done there: the purge, its
-    /// extensions, and later purges of the versions that it kept.
+    /// Returns the purges that a node must finish before `purge` is done there: the purge, its extensions, and later
+    /// purges of the versions that `purge` kept.
     #[must_use]
     pub fn parts_of(&self, purge: Oid) -> BTreeSet<Oid> {
         let mut parts = self.with_extensions(purge);

@@ -1,10 +1,10 @@
-//! Keeps what a fetch has received, so that neither a broken connection nor a restart loses it.
+//! Keeps the received records of a fetch, so that neither a broken connection nor a restart loses the records.
 //!
-//! A spool is a file in the repository's `unfinished` directory: a version byte, the length of the
-//! [`SpooledFetch`] as `u32`, that value in postcard, and the records. A fetch that ends within a moment
-//! writes no file. Spools are not synced: after a power loss, a damaged one fails its checks and goes.
+//! A spool is a file in the repository's `unfinished` directory: a version byte, the length of the [`SpooledFetch`] as
+//! `u32`, the value itself in postcard, and the records. A fetch that ends within a moment writes no file. Spools are
+//! not synced: after a power loss, a damaged spool fails the checks and is removed.
 //!
-//! Invariant: whoever uses a spool holds a lease of the repository, and a lock on the file.
+//! Invariant: the user of a spool holds a lease of the repository, and a lock on the file.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
@@ -29,14 +29,14 @@ const UNSAVED_BYTES_MAX: usize = 8 << 20;
 const SPOOLS_MAX: usize = 4;
 const FETCH_BYTES_MAX: u32 = 4 << 20;
 
-/// The request that a spool belongs to. Repeating it gives the same plan.
+/// The request that a spool belongs to. A repetition of the request gives the same plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpooledFetch {
     /// The member that began to send.
     pub peer: NodeId,
     /// The heads that the member offered.
     pub heads: Vec<HeadAnnouncement>,
-    /// What this node said it has.
+    /// The history that this node claimed to have.
     pub have: HaveSet,
     /// Whether deltas may rely on objects that this node has.
     pub uses_held_bases: bool,
@@ -98,7 +98,7 @@ impl FetchSpool {
         }
     }
 
-    /// Opens a spool, once no other fetch uses it. Removes a spool that cannot be read.
+    /// Opens a spool, once no other fetch uses the spool. Removes a spool that cannot be read.
     #[must_use]
     pub fn open(path: &Path) -> Option<Self> {
         let opened = Self::read(path).inspect_err(|error| {
@@ -151,7 +151,7 @@ impl FetchSpool {
         let Some(file) = &self.file else {
             return Ok(Box::new(io::empty()) as Box<dyn Read>);
         };
-        // Writes name their offsets, so this is the only user of the shared position.
+        // Writes name their offsets, so this reader is the only user of the shared position.
         let mut file = file.try_clone()?;
         file.seek(SeekFrom::Start(start))?;
         Ok(Box::new(file.take(self.end - start)))
@@ -172,7 +172,7 @@ impl FetchSpool {
         })
     }
 
-    /// Prepares for the records that follow `header`. Returns what the spool has of the first one.
+    /// Prepares for the records that follow `header`. Returns the spooled part of the first such record.
     pub(super) fn continue_at(&mut self, header: &StreamHeader) -> io::Result<impl Read + use<>> {
         let whole_records = StreamPosition {
             bytes: 0,
@@ -189,7 +189,7 @@ impl FetchSpool {
         self.read_range(self.partial_start)
     }
 
-    /// Returns a reader that appends to this spool what it reads.
+    /// Returns a reader that appends all bytes read to this spool.
     pub(super) fn record<'a, R: Read>(
         &'a mut self,
         from: R,
@@ -239,7 +239,7 @@ impl FetchSpool {
         Ok(())
     }
 
-    /// Removes the spool, because its fetch is complete or cannot be completed.
+    /// Removes the spool, because the fetch is complete or cannot be completed.
     pub fn discard(self) {
         remove(&self.path);
     }
@@ -254,7 +254,7 @@ pub(super) struct SpoolingReader<'a, R> {
 }
 
 impl<R> SpoolingReader<'_, R> {
-    /// Returns whether the source has failed or ended, and the spool has all that it gave.
+    /// Returns whether the source has failed or ended, and the spool has all bytes from the source.
     pub(super) fn has_ended(self) -> bool {
         self.has_ended
     }

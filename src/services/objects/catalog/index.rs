@@ -1,7 +1,7 @@
 //! Finds the record of an object id in the catalog's file, with eight bytes for each id. Pure.
 //!
-//! A slot has only the first characters of an id, so a few ids share them, and only their records tell
-//! them apart. Invariant: the order of the slots is that of the ids as text.
+//! A slot has only the first characters of an id, so a few ids share a key. Only the records tell such ids apart.
+//! Invariant: the slots sort like the ids as text.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 const SORTED_ALPHABET: &[u8; 32] = b"234567abcdefghijklmnopqrstuvwxyz";
 /// The place of `a` in [`SORTED_ALPHABET`].
 const FIRST_LETTER: u64 = 6;
-/// The start of every id. The next character has three bits of the SHA-256, and each later one five.
+/// The start of every id. The next character has three bits of the SHA-256, and each later character has five.
 const ID_PREFIX: &[u8] = b"bafkrei";
 const KEY_BITS: u32 = 33;
 const POSITION_BITS: u32 = 30;
@@ -40,7 +40,7 @@ pub(super) fn first_key_from(text: &[u8]) -> u64 {
     (0..KEY_BITS).rev().fold(0, raise)
 }
 
-/// The key of an id, the position of its latest record, and whether that is a deletion.
+/// The key of an id, the position of the id's latest record, and whether the record is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CatalogSlot(u64);
 

@@ -1,7 +1,7 @@
-//! Works out how far each member is with a purge, and what holds the purge.
+//! Works out each member's progress with a purge, and the content that holds the purge.
 //!
-//! Invariant: a node reports a purge as done only if no version or object that it knows holds the
-//! purge. Threads: the runtime, with disk access on blocking threads.
+//! Invariant: a node reports a purge as done only if no known version or object holds the purge. Threads: the runtime,
+//! with disk access on blocking threads.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -34,11 +34,11 @@ use crate::volume::{Volume, VolumeResult};
 /// How long the command waits for members on which only open or large files remain.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBER_POLL: Duration = Duration::from_millis(200);
-/// How long a starting node waits for a first connection before it serves clients.
+/// How long a starting node waits for a first connection before serving clients.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most versions, paths and refs in one report.
 pub(crate) const LISTED_MAX: usize = 200;
-/// The most other paths in one report, and the most unlisted versions of all its purges.
+/// The most other paths in one report, and the most unlisted versions over all purges of the report.
 pub(crate) const NAMED_MAX: usize = 2000;
 /// How long the command waits for the connected members, and a starting node for its own prune.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,7 +103,7 @@ fn name_state(least: PurgeProgress, is_behind: bool, is_held: bool) -> &'static 
 }
 
 impl PurgeTracker {
-    /// Lists what a purge did not list, held content first.
+    /// Lists the content that a purge did not list, held content first.
     fn find_unlisted(
         &self,
         volume: &Volume,
@@ -189,8 +189,8 @@ impl PurgeTracker {
         Ok(all)
     }
 
-    /// Returns the progress that this node tells others. Each purge includes its extensions and what
-    /// holds it, because the member that asks may not know of those yet. Blocking.
+    /// Returns the progress that this node reports to other members. A purge's progress includes the extensions and the
+    /// content that holds the purge, because the asking member may not know of either yet. Blocking.
     pub(in crate::services::retention) fn overall_progress(
         &self,
         volume: &Arc<Volume>,
@@ -229,7 +229,7 @@ impl PurgeTracker {
         Ok(notes.iter().map(combine).collect())
     }
 
-    /// Accepts what holds the purges at or below `path`. Returns those purges. Blocking.
+    /// Accepts the content that holds the purges at or below `path`. Returns the affected purges. Blocking.
     pub(crate) fn accept(
         &self,
         volume: &Arc<Volume>,
@@ -268,7 +268,7 @@ impl PurgeTracker {
         Ok(purges.into_iter().collect())
     }
 
-    /// Asks the connected members that have the volume, until they have finished `awaited` or stall.
+    /// Asks the connected members that have the volume, until the members have finished `awaited` or stall.
     async fn ask_members(
         &self,
         volume: &VolumeName,
@@ -287,7 +287,7 @@ impl PurgeTracker {
                         .map(move |note| progress_in(list, volume, *note))
                 })
                 .fold(PurgeProgress::Done, Ord::min);
-            // The timeouts limit a standstill, so each step of the slowest member renews them.
+            // The timeouts limit a standstill, so each step of the slowest member restarts the timeout.
             if least > last_change.0 {
                 last_change = (least, Instant::now());
             }
@@ -303,8 +303,8 @@ impl PurgeTracker {
         }
     }
 
-    /// Lists the purges that users have made, with each member's state. Unless `awaited` is empty,
-    /// lists only those purges, and gives the connected members time to finish.
+    /// Lists the purges that users have made, with each member's state. Unless `awaited` is empty, lists only the
+    /// awaited purges, and gives the connected members time to finish.
     pub(crate) async fn list_purges(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -338,7 +338,7 @@ impl PurgeTracker {
                 }
                 let unlisted = this.find_unlisted(&volume, (&removals, &objects), note.to);
                 let is_held = unlisted.iter().any(UnlistedContent::is_held);
-                // A held purge needs the user, so no limit hides it.
+                // A held purge needs the user, so no limit hides the purge.
                 if purges.len() >= LISTED_MAX && !is_held {
                     continue;
                 }
@@ -445,7 +445,7 @@ impl PurgeTracker {
     }
 }
 
-/// Waits until the volume has applied its purges. Returns why it cannot serve clients yet.
+/// Waits until the volume has applied its purges. The error says why the volume cannot serve clients yet.
 pub(crate) async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     while !volume.remover().has_applied_purges() {

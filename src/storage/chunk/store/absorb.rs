@@ -1,6 +1,6 @@
 //! Copies the content of one store into another, for a move to a second disk.
 //!
-//! Invariant: every chunk is checked against its id on the way, and a damaged one is left out.
+//! Invariant: every chunk is checked against its id on the way, and a damaged chunk is left out.
 
 use super::{ChunkError, ChunkStore};
 use crate::storage::chunk::{ChunkId, ChunkRef, Sha256};

@@ -14,9 +14,9 @@ use crate::storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
 /// The trees of the peer with which a commit that has lost a parent is compared.
 const SPARE_BASES_MAX: usize = 8;
-/// One of this many steps takes the commit that has waited longest instead of the newest one.
+/// Once in this many steps, the walk takes the longest-waiting commit instead of the newest commit.
 const STEPS_PER_TURN: usize = 16;
-/// The peer's commits that are searched for the listed ones, plus [`STEPS_PER_TURN`] for each of those.
+/// The final check visits at most this many of the peer's commits, plus [`STEPS_PER_TURN`] per listed commit.
 const CHECKED_MIN: usize = 256;
 
 /// Walks commits until reaching history known to the peer.
@@ -45,7 +45,7 @@ impl<'a> MissingCommitWalk<'a> {
         }
     }
 
-    /// Queues a commit. The mark of the peer also passes to the ancestors that were visited before.
+    /// Queues a commit. If the peer has the commit, the ancestors visited earlier are marked as the peer's too.
     pub(super) fn push(&mut self, id: Oid, is_theirs: bool) -> Result<(), ObjectError> {
         if let Entry::Vacant(unread) = self.links.entry(id) {
             if find_kind(self.objs, &id)?.is_some_and(|it| it != ObjectKind::Commit) {

@@ -1,4 +1,4 @@
-//! Decides what a purge does to the commits that its author did not have.
+//! Decides how a purge affects the commits that the purge's author did not have.
 //!
 //! Invariant: no path that the user has not seen loses content, except a path that a purge of the
 //! whole path names. The findings list every other version that is removed or stays.
@@ -25,7 +25,7 @@ use crate::volume::view::{HeadInfo, View};
 /// The most paths that are named for content which stays anyway.
 const NAMED_PATHS_MAX: usize = 10;
 
-/// What the purges of a view do to the heads that have not seen them.
+/// The effects of a view's purges on the heads that have not seen the purges.
 #[derive(Debug, Default)]
 pub(in crate::volume::removal) struct LateEffects {
     pub(in crate::volume::removal) purges: Vec<ActivePurge>,
@@ -34,16 +34,16 @@ pub(in crate::volume::removal) struct LateEffects {
     pub(in crate::volume::removal) findings: PurgeFindings,
 }
 
-/// Which versions of its path a purge may remove without having listed them.
+/// Which unlisted versions a purge may remove from the purged path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PurgeReach {
-    /// All.
+    /// All versions.
     WholePath,
-    /// Those before this time that the author once had, and that a cut hid from the list.
+    /// The versions before this time that the author once had, but that a cut hid from the list.
     Before(u64),
-    /// None.
+    /// No unlisted version.
     OneVersion,
-    /// None. The purge extends another purge, which examines the path.
+    /// No unlisted version. The purge extends another purge, which examines the path.
     Extension,
 }
 
@@ -53,9 +53,9 @@ struct CurrentFile {
     id: FileId,
     /// The shown and the stored path of each name.
     paths: Vec<[VolumePath; 2]>,
-    /// A head that has seen the purge has this version.
+    /// Some head has seen the purge and has this version.
     is_settled: bool,
-    /// No head that has seen the purge has seen the write.
+    /// The write is unknown to every head that has seen the purge.
     is_late: bool,
 }
 
@@ -64,7 +64,7 @@ struct CurrentFile {
 struct BlobPlaces {
     /// In the history of the heads that have seen the purge.
     known: BTreeSet<VolumePath>,
-    /// In commits that those heads have seen and cut off.
+    /// In commits that the heads with the purge have seen and cut off.
     cut: BTreeSet<VolumePath>,
     /// In all other commits.
     late: BTreeSet<VolumePath>,
@@ -137,8 +137,8 @@ impl HistoryRemover {
         Ok(effects)
     }
 
-    /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`.
-    /// That release lists no such path.
+    /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`. Release 0.1.0 lists
+    /// no such path.
     pub(in crate::volume::removal) fn find_endangered_versions(
         &self,
         view: &View,
@@ -158,7 +158,7 @@ impl HistoryRemover {
             let is_target = |path: &VolumePath| is_within(path, &target);
             let search = PurgeSearch::new(self, view, &[])?;
             let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
-            // That release does list what a file contained under earlier names.
+            // Release 0.1.0 does list a file's content under the file's earlier names.
             let names = find_other_names(&commits, is_target);
             let names: BTreeSet<_> = names.into_iter().map(|it| it.0).collect();
             for (path, blob) in added_by(&commits) {
@@ -234,8 +234,7 @@ impl LateExamination<'_> {
         Ok(())
     }
 
-    /// Finds the places of the wanted blobs. `has_unlisted` says that the purge does not list all of
-    /// them.
+    /// Finds the places of the wanted blobs. `has_unlisted` says that some wanted blob is not on the purge's list.
     fn locate(
         &self,
         search: &PurgeSearch<'_>,
@@ -328,13 +327,13 @@ impl LateExamination<'_> {
         let new = new.filter(|path| !places.known.contains(*path) && !places.cut.contains(*path));
         let mut fates = BTreeMap::new();
         for path in new {
-            // Content that this node has erased already cannot stay, whatever its path is.
+            // If this node has erased the content already, the content cannot stay at any path.
             let stays = is_stored && self.is_other_file(path, places);
             fates.insert(path, stays);
         }
         for file in places.current.iter().filter(|it| !it.is_settled) {
             let mut paths = self.paths_outside(file);
-            // A purge of single versions says nothing about a write that it has not seen.
+            // A purge of single versions says nothing about a write that the purge has not seen.
             if paths.is_empty() && file.is_late && self.reach != PurgeReach::WholePath {
                 paths.extend(file.paths.iter().map(|[shown, _]| shown));
             }
@@ -405,13 +404,13 @@ impl LateExamination<'_> {
         for path in others.iter().take(NAMED_PATHS_MAX) {
             self.report(path, blob, true)?;
         }
-        // A blob is erased everywhere or nowhere, so one other path keeps it on the disk.
+        // A blob is erased everywhere or nowhere, so a single other path keeps the blob on the disk.
         if others.is_empty() {
             let sha256 = content_hash(&*self.view.stage, &blob)?.0;
             self.effects.extension.add(blob, sha256.0);
         }
         let Some(path) = path else { return Ok(()) };
-        // A file stays at the purged path if it was moved there, or has a hard link elsewhere.
+        // A file stays at the purged path if the file was moved there, or has a hard link elsewhere.
         let stays = places.current.iter().any(|file| {
             let outside = self.paths_outside(file).len();
             outside < file.paths.len() && (file.is_settled || outside > 0)

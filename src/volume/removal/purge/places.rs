@@ -13,13 +13,13 @@ use crate::volume::VolumeResult;
 use crate::volume::removal::HistoryRemover;
 use crate::volume::view::View;
 
-/// A pushed commit can repeat a directory so often that it has more paths than memory holds.
+/// A pushed commit can repeat a directory so often that the commit has more paths than memory holds.
 const DIRECTORY_REPEATS_MAX: u32 = 10_000;
 
 /// A blob at a path.
 pub(in crate::volume::removal) type PlacedBlob = (VolumePath, Oid);
 
-/// What one commit does to the wanted blobs.
+/// The changes of one commit to the wanted blobs.
 #[derive(Debug, Default)]
 pub(in crate::volume::removal) struct BlobChanges {
     pub(in crate::volume::removal) added: Vec<PlacedBlob>,
@@ -89,9 +89,9 @@ pub(super) fn added_by(commits: &[BlobChanges]) -> BTreeSet<PlacedBlob> {
     commits.iter().flat_map(|it| &it.added).cloned().collect()
 }
 
-/// Returns the places outside a purged path that are only other names of its files: a file that
-/// was renamed to the path, as an editor's temporary file is, and a file that was renamed from the
-/// path and then deleted, as an editor's backup is.
+/// Returns the places outside a purged path that are only other names of the purged files. There are two cases: a file
+/// that was renamed to the path, like an editor's temporary file, and a file that was renamed from the path and then
+/// deleted, like an editor's backup.
 pub(super) fn find_other_names(
     commits: &[BlobChanges],
     is_purged: impl Fn(&VolumePath) -> bool,
@@ -119,7 +119,7 @@ pub(super) fn find_other_names(
 }
 
 impl HistoryRemover {
-    /// Compares each commit with files, and the form that clones have of it, with its first parent.
+    /// Compares each commit with files to its first parent. Does the same for the commit's exported form.
     pub(super) fn trace_blobs(
         &self,
         view: &View,
