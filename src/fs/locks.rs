@@ -210,7 +210,7 @@ impl VolumeFs {
         !self.volume.lock().locks.on(ino).is_empty()
     }
 
-    /// Returns the name of this mount in a [`FileLock`].
+    /// Returns the mount and the handle that name an open file in a [`FileLock`].
     #[must_use]
     pub fn lock_handle(&self, handle: u64) -> (crate::volume::MountId, u64) {
         (self.mount, handle)

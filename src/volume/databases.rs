@@ -4,6 +4,7 @@
 //!
 //! - Remote versions wait, so the program never sees another node's journal beside the database.
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
+//!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal.
 //! - Each such commit gives all files a new version. [`crate::model::merge::databases`] pairs the files by version.
 //!
 //! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
