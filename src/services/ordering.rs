@@ -34,6 +34,7 @@ pub(crate) mod clients;
 pub mod commands;
 pub(crate) mod commits;
 mod config;
+mod election;
 pub(crate) mod group;
 mod keeper;
 mod log_file;

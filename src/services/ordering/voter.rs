@@ -19,6 +19,7 @@ use openraft::{EmptyNode, Raft, RaftNetwork, RaftNetworkFactory, ServerState, Sn
 use tokio::time::timeout;
 
 use super::config::{OrderingConfig, VoterSets};
+use super::election::{ElectionTimer, JITTER_MS, MESSAGE_MS};
 use super::storage::VoterLog;
 use super::storage::{self, VoterRegisters, voter_sets};
 use super::wire::{
@@ -30,14 +31,7 @@ use crate::model::lease::LEASE_TIME;
 use crate::network::request::RequestError;
 use crate::services::members::MemberService;
 
-/// The time that a message and its answer may take.
-const MESSAGE_MS: u64 = 2500;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// A voter stands for election after the leader has been silent for this long, plus up to a second. The other voters
-/// refuse any candidate for a slightly shorter time.
-const LEADER_SILENCE: Duration = Duration::from_millis(MESSAGE_MS + 200);
-/// The silence before a voter stands again after an election without a winner.
-const ELECTION_PAUSE: Duration = Duration::from_millis(300);
 /// After an election, holders have this long to renew their leases.
 const RENEWAL_GRACE: Duration = Duration::from_secs(4);
 /// The longest that a new voter may take to get the log.
@@ -47,14 +41,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const COPIED_LOG: &str = "its state was restored or moved, so it may have forgotten changes and locks; \
     start all other voters, or if that does not help, run: cellfs order --recover";
 
-#[derive(Debug)]
-struct VoterTimers {
-    /// The last word of a leader, or the last heartbeat or election of this voter.
-    active_at: Instant,
-    jitter: Duration,
-    leads_since: Option<(u64, Instant)>,
-}
-
 /// A running instance.
 pub(super) struct LocalVoter {
     pub(super) group: u64,
@@ -62,7 +48,9 @@ pub(super) struct LocalVoter {
     pub(super) log: VoterLog,
     raft: Raft<LogTypes>,
     members: Arc<MemberService>,
-    timers: Mutex<VoterTimers>,
+    timer: Arc<Mutex<ElectionTimer>>,
+    /// The term in which this voter has last led, and since when.
+    leads_since: Mutex<Option<(u64, Instant)>>,
     /// Locked during a change of the voters. Holds the reason if the last change has failed.
     change: Arc<tokio::sync::Mutex<Option<String>>>,
 }
@@ -92,7 +80,12 @@ impl LocalVoter {
         };
         let settings = Arc::new(settings.validate().map_err(|it| it.to_string())?);
         let (me, group) = (members.id(), config.group);
+        let timer = Arc::new(Mutex::new(ElectionTimer::new(
+            Instant::now(),
+            draw_jitter(),
+        )));
         let network = VoterLink {
+            timer: timer.clone(),
             members: members.clone(),
             group,
             peer: me,
@@ -110,18 +103,14 @@ impl LocalVoter {
             let founders = BTreeSet::from_iter(config.founders.iter().map(|it| VoterId(it.0)));
             let _refused_unless_the_log_is_empty = raft.initialize(founders).await;
         }
-        let timers = VoterTimers {
-            active_at: Instant::now(),
-            jitter: draw_jitter(),
-            leads_since: None,
-        };
         Ok(Self {
             group,
             registers,
             log,
             raft,
             members,
-            timers: Mutex::new(timers),
+            timer,
+            leads_since: Mutex::default(),
             change: Arc::default(),
         })
     }
@@ -165,17 +154,13 @@ impl LocalVoter {
             .filter(|it| voters.all().contains(&it.0))
             .map(|it| it.1)
             .max();
-        let round_trips = 3 * slowest
-            .unwrap_or_default()
-            .min(Duration::from_millis(MESSAGE_MS));
-        let (silence, jitter) = {
-            let timers = lock(&self.timers);
-            (timers.active_at.elapsed(), timers.jitter)
-        };
-        let patience = if has_leader {
-            LEADER_SILENCE
-        } else {
-            ELECTION_PAUSE + round_trips
+        let (silence, is_due) = {
+            let (timer, now) = (lock(&self.timer), Instant::now());
+            let round_trip = slowest.unwrap_or_default();
+            (
+                timer.silence(now),
+                timer.is_due(now, has_leader, round_trip),
+            )
         };
         let may_stand =
             state != ServerState::Learner && !self.log.is_copy() && voters.is_majority(&reachable);
@@ -185,26 +170,22 @@ impl LocalVoter {
                 self.raft.trigger().heartbeat().await
             }
             ServerState::Leader => return,
-            _ if may_stand && silence >= patience + jitter => self.raft.trigger().elect().await,
+            _ if may_stand && is_due => self.raft.trigger().elect().await,
             _ => return,
         };
         self.note_activity();
     }
 
     fn note_activity(&self) {
-        let mut timers = lock(&self.timers);
-        (timers.active_at, timers.jitter) = (Instant::now(), draw_jitter());
+        lock(&self.timer).note_activity(Instant::now(), draw_jitter());
     }
 
     /// Returns a lower bound on how long this voter has led in the current term.
     fn leads_for(&self) -> Duration {
-        let (term, mut timers) = (
-            self.raft.metrics().borrow().current_term,
-            lock(&self.timers),
-        );
-        timers.leads_since.take_if(|it| it.0 != term);
-        timers
-            .leads_since
+        let term = self.raft.metrics().borrow().current_term;
+        let mut since = lock(&self.leads_since);
+        since.take_if(|it| it.0 != term);
+        since
             .get_or_insert_with(|| (term, Instant::now()))
             .1
             .elapsed()
@@ -336,12 +317,13 @@ impl LocalVoter {
 }
 
 fn draw_jitter() -> Duration {
-    Duration::from_millis(getrandom::u64().unwrap_or(0) % 1000)
+    Duration::from_millis(getrandom::u64().unwrap_or(0) % JITTER_MS)
 }
 
 /// The link to one other voter.
 #[derive(Clone)]
 struct VoterLink {
+    timer: Arc<Mutex<ElectionTimer>>,
     members: Arc<MemberService>,
     group: u64,
     peer: NodeId,
@@ -390,8 +372,14 @@ impl RaftNetwork<LogTypes> for VoterLink {
         request: VoteRequest<VoterId>,
         _: RPCOption,
     ) -> Result<VoteResponse<VoterId>, LinkError> {
+        let own_log = request.last_log_id;
         match self.send(VoterMessage::Vote(request)).await {
-            Ok(VoterAnswer::Vote(answer)) => Ok(answer),
+            Ok(VoterAnswer::Vote(answer)) => {
+                if answer.last_log_id > own_log {
+                    lock(&self.timer).note_later_log(Instant::now());
+                }
+                Ok(answer)
+            }
             other => Err(unreachable(other.err())),
         }
     }
