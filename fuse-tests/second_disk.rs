@@ -1,6 +1,7 @@
 //! A node with `--content-dir`: moving to the disk, and running without it.
 
 use std::fs;
+use std::io::Write;
 use std::process::Command;
 
 use testkit::fresh_noise;
@@ -63,6 +64,24 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
     }
     assert!(disk_use(&disk) >= 24 << 20);
     assert_eq!(node.status().content_disk.map(|it| it.missing), Some(false));
+}
+
+#[needs::fuse]
+#[test]
+fn uncommitted_writes_outlast_the_refused_start_of_an_older_release() {
+    let lab = TestCluster::new();
+    let (disk, bytes) = (lab.dir("disk"), fresh_noise(8 << 20));
+    let flag = ["--content-dir".as_ref(), disk.as_os_str()];
+    let node = lab.node("n1").args(flag).start();
+    let mut file = fs::File::create(node.at("big")).expect("created");
+    file.write_all(&bytes).expect("written");
+    file.sync_all().expect("synced");
+    let overlay = node.state().join("volumes/cell/overlay");
+    let killed = node.kill();
+    drop(file);
+    // An older release gets this far before it finds that it cannot read the journal.
+    fs::create_dir(overlay).expect("created");
+    assert!(fs::read(killed.start().at("big")).expect("read") == bytes);
 }
 
 #[needs::fuse]

@@ -295,9 +295,7 @@ impl Volume {
 
         let repo = Arc::new(BareRepo::create(&dir.join("git"))?);
         let (journal, found) = Journal::open(&dir.join("journal"))?;
-        content_dir::check_recoverable(dir, &found.entries)?;
-        let content_dir = content_dir::locate(dir);
-        durable::create_dirs(&content_dir.join("overlay"))?;
+        let content_dir = content_dir::open(dir, &found.entries)?;
         let (work, inbox) = sync_channel(WORK_QUEUE);
         let random = getrandom::u64().map_err(|e| std::io::Error::other(e.to_string()))?;
         let view = derive::derive_view(repo.clone(), &TrieCache::default(), Vec::new())?;

@@ -4,7 +4,8 @@
 //! the volume begins an empty store beside the journal. [`move_content`] later adds this store to the store on the
 //! second disk. The marks of retained files live with the content, so a store claims only content that it has.
 //!
-//! Invariant: as long as the volume's own directory has `overlay`, the content is in the volume's own directory.
+//! Invariant: the volume's own directory is the place in use while it has `overlay` and lacks `content-moved`.
+//! `overlay` alone is no proof, because an older release creates it before refusing the volume.
 //! Threads: the thread that opens the volume.
 
 use std::fs::{self, File};
@@ -22,12 +23,17 @@ use crate::storage::journal::entry::{JournalEntry, JournalPatch};
 /// The name of the link, in a state directory and in a volume's directory.
 pub const LINK: &str = "content";
 const OVERLAY: &str = "overlay";
+const MOVED_MARK: &str = "content-moved";
+
+fn uses_own_dir(dir: &Path) -> bool {
+    dir.join(OVERLAY).exists() && !dir.join(MOVED_MARK).exists()
+}
 
 /// Returns the directory with the large content of the volume in `dir`.
 #[must_use]
 pub fn locate(dir: &Path) -> PathBuf {
     match dir.join(LINK) {
-        second if second.is_dir() && !dir.join(OVERLAY).exists() => second,
+        second if second.is_dir() && !uses_own_dir(dir) => second,
         _ => dir.to_owned(),
     }
 }
@@ -64,14 +70,20 @@ fn needs_overlay_files(entries: &[(u64, JournalEntry)]) -> bool {
     !open.is_empty() || !super::recover::bound_overlays(entries).is_empty()
 }
 
-/// Fails if recovery would need files of a missing disk, and so would lose acknowledged writes.
-pub(super) fn check_recoverable(dir: &Path, entries: &[(u64, JournalEntry)]) -> VolumeResult<()> {
-    match is_displaced(dir) && !dir.join(OVERLAY).exists() && needs_overlay_files(entries) {
-        true => Err(VolumeError::Busy(
+/// Returns the place of the content, ready for writes. Fails if recovery would need files of a missing disk, and so
+/// would lose acknowledged writes.
+pub(super) fn open(dir: &Path, entries: &[(u64, JournalEntry)]) -> VolumeResult<PathBuf> {
+    if is_displaced(dir) && !uses_own_dir(dir) && needs_overlay_files(entries) {
+        return Err(VolumeError::Busy(
             "its latest writes are on the disk of --content-dir, which is missing; attach that disk, and start again",
-        )),
-        false => Ok(()),
+        ));
     }
+    let place = locate(dir);
+    durable::create_dirs(&place.join(OVERLAY))?;
+    if place == dir && if_present(fs::remove_file(dir.join(MOVED_MARK)))?.is_some() {
+        durable::sync_dir(dir)?;
+    }
+    Ok(place)
 }
 
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
@@ -93,7 +105,7 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 /// Fails on an error of either disk. No content is lost.
 pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<()> {
     let (second, moved) = (dir.join(LINK), dir.join("moved"));
-    if dir.join(OVERLAY).exists() {
+    if uses_own_dir(dir) {
         if dir.join("chunks").exists() {
             ChunkStore::open(&second.join("chunks"))?
                 .absorb(&ChunkStore::open(&dir.join("chunks"))?, progress)?;
@@ -106,7 +118,7 @@ pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<(
         }
         // The marks go first, so that the old place never claims content that is gone.
         durable::create_dirs(&moved)?;
-        for name in ["away", "chunks", "aside", "cache", "adding", OVERLAY] {
+        for name in ["away", "chunks", "aside", "cache", "adding"] {
             if_present(
                 fs::remove_dir_all(moved.join(name)).or_else(|_| fs::remove_file(moved.join(name))),
             )?;
@@ -114,6 +126,10 @@ pub fn move_content(dir: &Path, progress: &mut dyn FnMut(u64)) -> VolumeResult<(
             durable::sync_dir(dir)?;
         }
     }
+    if !dir.join(MOVED_MARK).exists() {
+        durable::replace(&dir.join(MOVED_MARK), &[], 0o600)?;
+    }
+    if_present(fs::remove_dir_all(dir.join(OVERLAY)))?;
     if_present(fs::remove_dir_all(moved))?;
     Ok(())
 }
