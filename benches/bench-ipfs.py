@@ -8,6 +8,7 @@ import random
 import shutil
 import subprocess
 import time
+from collections import Counter
 from pathlib import Path
 
 from loopback_cell import Cell, Node, enter_network_namespace, wait_for
@@ -54,6 +55,11 @@ def describe_use(node: Node) -> str:
     return f"{node.name} {sum(map(int, times)) / os.sysconf('SC_CLK_TCK'):.0f} s, {int(peak.split()[1]) // 1024} MiB"
 
 
+def has_exact_copies(nodes: list[Node], blocks: int, copies: int) -> bool:
+    holders = Counter(head for node in nodes for head in node.retained())
+    return len(holders) >= blocks and set(holders.values()) == {copies}
+
+
 def measure(args: argparse.Namespace, blocks: int) -> None:
     with Cell(args.program) as cell:
         nodes = [cell.add() for _ in range(args.nodes)]
@@ -67,8 +73,8 @@ def measure(args: argparse.Namespace, blocks: int) -> None:
         (cid, plain_add), (_, our_add) = (it.add(file, args.block_bytes) for it in (plain, ours))
         start = time.monotonic()
         plain_cat, our_cat = (it.time_cat(cid, file) for it in (plain, ours))
-        wait_for(lambda: sum(len(it.retained()) for it in nodes) >= copies * blocks, "the copies", 3600, 1)
-        print(f"{blocks} blocks of {args.block_bytes} bytes; the copies were there {time.monotonic() - start:.0f} s after the add")
+        wait_for(lambda: has_exact_copies(nodes, blocks, copies), "the copies", 3600, 1 + blocks / 20_000)
+        print(f"{blocks} blocks of {args.block_bytes} bytes; all copies and drops were done {time.monotonic() - start:.0f} s after the add")
         for name, mine, theirs in (("add", our_add, plain_add), ("cat", our_cat, plain_cat)):
             print(f"  ipfs {name}: {mine:.1f} s; plain disk {theirs:.1f} s, ratio of speeds {theirs / mine:.2f}")
         print(f"  processor time and peak memory: {'; '.join(map(describe_use, nodes))}", flush=True)
