@@ -8,6 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use crate::base::id::Oid;
+use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::refs::RefValue;
 use crate::model::record::removal::PurgeOrder;
@@ -44,6 +45,8 @@ pub(crate) struct PurgeEraser {
     pub(crate) surveyor: Arc<ContentSurveyor>,
     /// The git id of each object that has been read, by the object's SHA-256.
     pub(crate) blob_ids: Mutex<HashMap<[u8; 32], Oid>>,
+    /// The purges whose deleted chunks may still be readable in their packs.
+    pub(crate) uncompacted: Mutex<BTreeSet<Oid>>,
 }
 
 /// Returns whether something that a purge leaves has the content.
@@ -73,6 +76,11 @@ impl PurgeEraser {
         Ok(entry
             .filter(|it| it.fate != ObjectFate::Deleted)
             .map(|it| it.len))
+    }
+
+    /// Returns whether a purge's chunks are being deleted. Such chunks are on disk, but no search finds them.
+    pub(crate) fn awaits_compaction(&self, note: Oid) -> bool {
+        lock(&self.uncompacted).contains(&note)
     }
 
     /// Identifies the deletion for a purge under the present state of the objects with its content.
@@ -118,6 +126,9 @@ impl PurgeEraser {
             for object in objects.iter().filter(|it| it.is_deleted) {
                 due.entry(object.purge).or_default().push(object.sha256);
             }
+        }
+        for note in lock(&self.uncompacted).iter() {
+            due.entry(*note).or_default();
         }
         for (note, files) in due {
             if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
@@ -178,6 +189,7 @@ impl PurgeEraser {
                     view: survey.view,
                     decided_ms: began_ms,
                 };
+                lock(&self.uncompacted).insert(note.to);
                 self.transfers.discard(volume.name(), order.heads.clone());
                 let deleted =
                     volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
@@ -185,8 +197,11 @@ impl PurgeEraser {
                 if deleted.len() < order.heads.len() {
                     return Ok(());
                 }
-                // Deleted chunks stay readable in their packs until the packs are rewritten.
+            }
+            // Deleted chunks stay readable in their packs until the packs are rewritten.
+            if self.awaits_compaction(note.to) {
                 volume.chunks()?.compact(0)?;
+                lock(&self.uncompacted).remove(&note.to);
             }
             // An interrupted download may hold a part of a purged chunk.
             self.transfers.discard_early_files(volume.name());

@@ -221,6 +221,7 @@ impl PurgeTracker {
                 .iter()
                 .any(UnlistedContent::is_held)
                 || objects.iter().any(|it| it.purge == note && it.is_deleted)
+                || self.eraser.awaits_compaction(note)
             {
                 least = least.min(PurgeProgress::Pruned);
             }
