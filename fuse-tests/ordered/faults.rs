@@ -257,6 +257,8 @@ fn workloads_lose_nothing_under_faults() {
     for node in &cell.nodes {
         super::assert_no_conflicts(node);
         let log = node.log();
+        // A full disk can cut an append short, and the next start reports the rest.
+        let log = log.replace("ignoring the damaged end of a file", "");
         let is_alarming = |it: &&str| it.contains("panicked") || it.contains("damaged");
         assert_eq!(log.lines().find(is_alarming), None);
     }
