@@ -76,7 +76,8 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
         cellfs object get "$(id one)" - | cmp - one
         [ "$(id one)" = "$(cellfs object add one)" ]
         [ "$(id two)" != "$(cellfs object add two)" ]
-        (cellfs object stat "$(id two)" 2>&1 || true) | grep "$(id two).*ipfs cat"
+        tree=$(id two)
+        (cellfs object stat "$tree" 2>&1 || true) | grep "$tree.*ipfs cat"
         cellfs object stat --chunks --json "$(id one)" | grep -q '"offset": *0'
         for it in one two; do cellfs object remove "$(cellfs object add $it)"; done
     "#,
