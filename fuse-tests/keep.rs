@@ -53,7 +53,9 @@ fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
     assert_eq!(copy_on_node(&where_file(&b, "large"), &b), (false, len));
     let pinned = run_pin_command(&b, "pin", "large").expect("pinned");
     assert_eq!((pinned.files, pinned.bytes), (1, len));
-    assert!(b.cli(&["status", "--follow"]).starts_with("Up to date"));
+    let followed = b.cli(&["status", "--follow"]);
+    let last_line = followed.lines().last().unwrap_or_default();
+    assert!(last_line.starts_with("Up to date"), "{followed}");
     wait_for_copy(&a, "large", &b, true);
     // The pin survives a restart, so `a` may drop the file.
     let b = b.kill().start();

@@ -9,6 +9,7 @@ use super::errno::busy;
 use super::patches::{FileDots, from_changes, mark_copy, pending_version};
 use super::{FsResult, InodeStat, VolumeFs, stale_entry};
 use crate::base::clock;
+use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::model::merge::intent;
@@ -195,17 +196,21 @@ pub(super) fn drop_name(
     out
 }
 
-/// Returns a `Drop` for every file that `changes` unlink.
-pub(super) fn drops_for_unlinked(changes: &[RecordChange]) -> Vec<RecordChange> {
-    let end = |c: &RecordChange| match c {
-        RecordChange::Unlink { id, content, .. } => Some(RecordChange::Drop {
-            id: *id,
-            content: content.clone(),
-            location: Vec::new(),
-        }),
+/// Adds a `Drop` to each `Unlink` in `changes` that takes the last name of `inode`. Only a `Drop`
+/// makes recovery discard the uncommitted writes of the file.
+pub(super) fn drop_content_with_last_name(inode: &VolumeInode, changes: &mut Vec<RecordChange>) {
+    if inode.kind == FileKind::Dir || inode.has_other_names() {
+        return;
+    }
+    let is_own = |id: &FileId| inode.shown.versions.iter().any(|it| it.id == *id);
+    let end = |change: &RecordChange| match change {
+        RecordChange::Unlink { id, content, .. } if is_own(id) => {
+            Some(RecordChange::drop_versions(*id, content.clone()))
+        }
         _ => None,
     };
-    changes.iter().filter_map(end).collect()
+    let drops: Vec<RecordChange> = changes.iter().filter_map(end).collect();
+    changes.extend(drops);
 }
 
 /// Returns the ids and dots of the link records of the inode's primary name.

@@ -158,10 +158,7 @@ impl VolumeFs {
         let i = table.inode(ino)?;
         if self.matches_view(table, ino)? {
             let mut out = intent::delete(self.intent_context(table), &i.shown)?;
-            // Drop the content explicitly with the last name, so recovery discards the content too.
-            if i.kind != FileKind::Dir && !i.has_other_names() {
-                out.extend(link::drops_for_unlinked(&out));
-            }
+            link::drop_content_with_last_name(i, &mut out);
             return Ok(out);
         }
         // The view differs from the inode, so build the changes from the versions seen locally.
@@ -393,9 +390,13 @@ impl VolumeFs {
                 name: new,
             };
             let replaced = target.map(|t| table.inode(t)).transpose()?;
-            let replaced = replaced.map(|it| &it.shown);
             let (context, shown) = (self.intent_context(table), &table.inode(ino)?.shown);
-            return Ok(intent::rename(context, shown, place, replaced, fresh)?);
+            let mut out =
+                intent::rename(context, shown, place, replaced.map(|it| &it.shown), fresh)?;
+            if let Some(replaced) = replaced {
+                link::drop_content_with_last_name(replaced, &mut out);
+            }
+            return Ok(out);
         }
         let mut out = Vec::new();
         if let Some(t) = target {

@@ -57,7 +57,14 @@ fn history(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let at = |n: u8| dir.path().join(n.to_string());
     let (mut v, other) = (volume(&at(1), 1), volume(&at(2), 2));
-    let mut f = fs(&v);
+    // Without background commits, a crash leaves several steps to recovery.
+    let open = |v: &Arc<Volume>| {
+        if seed % 2 == 1 {
+            v.pause_commits();
+        }
+        fs(v)
+    };
+    let mut f = open(&v);
     f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
     let mut rng = SeededRng::new(seed);
     let mut random = |bound: usize| rng.below(bound);
@@ -113,7 +120,7 @@ fn history(seed: u64) {
             (11, _, _) if random(3) == 0 => {
                 drop(f);
                 v = crash(&v, &at(1), 1);
-                f = fs(&v);
+                f = open(&v);
                 said.push("crash".to_owned());
             }
             _ => continue,
@@ -177,9 +184,11 @@ fn a_link_of_a_backup_stays_a_link_of_the_backup() {
 
 #[test]
 fn removing_the_last_link_survives_a_crash() {
-    for way in ["removed", "replaced"] {
+    let ways = ["removed", "replaced"].into_iter();
+    for (way, is_write_committed) in ways.flat_map(|way| [(way, false), (way, true)]) {
         let dir = tempfile::tempdir().unwrap();
         let v = volume(dir.path(), 1);
+        v.pause_commits();
         let f = fs(&v);
         put(&f, "a", "old");
         f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
@@ -193,6 +202,9 @@ fn removing_the_last_link_survives_a_crash() {
         f.open(b, true, false).unwrap();
         f.write(b, 0, b"new").unwrap();
         f.fsync(b).unwrap();
+        if is_write_committed {
+            v.commit_now().unwrap();
+        }
         let b = (ROOT_INO, b"b".as_slice());
         if way == "removed" {
             f.unlink(b.0, b.1).unwrap();
@@ -205,7 +217,8 @@ fn removing_the_last_link_survives_a_crash() {
         let v = crash(&v, dir.path(), 1);
         let f = fs(&v);
         let names: Vec<String> = tree_contents(&f).into_keys().collect();
-        assert_eq!(names, before.into_keys().collect::<Vec<_>>(), "{way}");
+        let wanted: Vec<String> = before.into_keys().collect();
+        assert_eq!(names, wanted, "{way}, {is_write_committed}");
         v.stop().unwrap();
     }
 }
