@@ -258,7 +258,7 @@ impl Services {
             ] reviews: Default::default());
             let eraser = service!(PurgeEraser [
                 objects, inventory, placement, transfers, surveyor
-            ] blob_ids: Default::default(), uncompacted: Default::default());
+            ] blob_ids: Default::default());
             let pruner = service!(RepositoryPruner [
                 inventory, keep, placement, scans, inquiry, eraser
             ] state: Default::default());

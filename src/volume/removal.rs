@@ -48,6 +48,8 @@ use crate::storage::git::repo::BareRepo;
 const PRUNED_FILE: &str = "pruned";
 /// The purges whose large files this node has deleted.
 const ERASED_FILE: &str = "erased";
+/// The purges whose deleted chunks may still be readable in their packs.
+const UNCOMPACTED_FILE: &str = "uncompacted";
 /// Earlier heads of this node that a cut has disconnected from the view.
 const FORMER_HEADS_FILE: &str = "former-heads";
 
@@ -68,6 +70,7 @@ pub enum PurgeProgress {
 struct RemovalProgress {
     pruned: BTreeSet<Oid>,
     erased: BTreeSet<Oid>,
+    uncompacted: BTreeSet<Oid>,
     /// Purged blobs that stay because someone has written the same content since.
     rewritten: HashSet<Oid>,
 }
@@ -135,6 +138,7 @@ impl HistoryRemover {
             progress: Mutex::new(RemovalProgress {
                 pruned: read_ids(&store.dir.join(PRUNED_FILE)),
                 erased: read_ids(&store.dir.join(ERASED_FILE)),
+                uncompacted: read_ids(&store.dir.join(UNCOMPACTED_FILE)),
                 rewritten: HashSet::new(),
             }),
             current: Mutex::default(),

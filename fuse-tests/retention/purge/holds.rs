@@ -106,10 +106,8 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
     assert_purged(&a);
 }
 
-#[needs::fuse]
-#[test]
-fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
-    let lab = TestCluster::new();
+/// Starts a node with a purge by an earlier release. Also returns the object that holds the purge.
+fn start_with_earlier_purge(lab: &TestCluster) -> (RunningNode, String) {
     let setup = lab.node("n1");
     let archive = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -123,9 +121,41 @@ fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
     let [held] = &report.purges[0].unlisted[..] else {
         panic!("{report:?}");
     };
-    let id = held.object.as_deref().expect("an object");
-    assert_eq!(node.cli(&["get", id, "-"]).trim(), SECRET);
-    node.cli(&["object", "rm", id]);
+    (node, held.object.clone().expect("an object"))
+}
+
+#[needs::fuse]
+#[test]
+fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
+    let lab = TestCluster::new();
+    let (node, id) = start_with_earlier_purge(&lab);
+    assert_eq!(node.cli(&["get", &id, "-"]).trim(), SECRET);
+    node.cli(&["object", "rm", &id]);
+    wait_for_state(&node, "done");
+    assert_purged(&node);
+}
+
+#[needs::fuse]
+#[test]
+fn purge_stays_unfinished_until_its_pack_is_gone_despite_a_crash() {
+    let lab = TestCluster::new();
+    let (node, id) = start_with_earlier_purge(&lab);
+    let [pack] = &files_with_secret(node.state())[..] else {
+        panic!("{:?}", files_with_secret(node.state()));
+    };
+    // A mount point cannot be removed.
+    harness::run(Command::new("mount").arg("--bind").args([pack, pack]));
+    node.cli(&["object", "rm", &id]);
+    let has_failed = |node: &RunningNode| {
+        assert_ne!(states(&purge(node, &[])), ["done"]);
+        node.cli(&["status"]).contains("remove a pack")
+    };
+    wait_until(SOON, || has_failed(&node), || node.log());
+    let node = node.kill().start();
+    wait_until(SOON, || has_failed(&node), || node.log());
+    let stopped = node.kill();
+    harness::run(Command::new("umount").arg(pack));
+    let node = stopped.start();
     wait_for_state(&node, "done");
     assert_purged(&node);
 }

@@ -8,7 +8,6 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use crate::base::id::Oid;
-use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::model::record::refs::RefValue;
 use crate::model::record::removal::PurgeOrder;
@@ -45,8 +44,6 @@ pub(crate) struct PurgeEraser {
     pub(crate) surveyor: Arc<ContentSurveyor>,
     /// The git id of each object that has been read, by the object's SHA-256.
     pub(crate) blob_ids: Mutex<HashMap<[u8; 32], Oid>>,
-    /// The purges whose deleted chunks may still be readable in their packs.
-    pub(crate) uncompacted: Mutex<BTreeSet<Oid>>,
 }
 
 /// Returns whether something that a purge leaves has the content.
@@ -76,11 +73,6 @@ impl PurgeEraser {
         Ok(entry
             .filter(|it| it.fate != ObjectFate::Deleted)
             .map(|it| it.len))
-    }
-
-    /// Returns whether a purge's chunks are being deleted. Such chunks are on disk, but no search finds them.
-    pub(crate) fn awaits_compaction(&self, note: Oid) -> bool {
-        lock(&self.uncompacted).contains(&note)
     }
 
     /// Identifies the deletion for a purge under the present state of the objects with its content.
@@ -127,8 +119,8 @@ impl PurgeEraser {
                 due.entry(object.purge).or_default().push(object.sha256);
             }
         }
-        for note in lock(&self.uncompacted).iter() {
-            due.entry(*note).or_default();
+        for note in volume.remover().uncompacted_purges() {
+            due.entry(note).or_default();
         }
         for (note, files) in due {
             if let Some((note, order)) = removals.purges.iter().find(|it| it.0.to == note) {
@@ -189,7 +181,7 @@ impl PurgeEraser {
                     view: survey.view,
                     decided_ms: began_ms,
                 };
-                lock(&self.uncompacted).insert(note.to);
+                volume.remover().set_uncompacted(note.to, true)?;
                 self.transfers.discard(volume.name(), order.heads.clone());
                 let deleted =
                     volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
@@ -199,9 +191,9 @@ impl PurgeEraser {
                 }
             }
             // Deleted chunks stay readable in their packs until the packs are rewritten.
-            if self.awaits_compaction(note.to) {
+            if volume.remover().uncompacted_purges().contains(&note.to) {
                 volume.chunks()?.compact(0)?;
-                lock(&self.uncompacted).remove(&note.to);
+                volume.remover().set_uncompacted(note.to, false)?;
             }
             // An interrupted download may hold a part of a purged chunk.
             self.transfers.discard_early_files(volume.name());

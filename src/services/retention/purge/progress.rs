@@ -202,6 +202,8 @@ impl PurgeTracker {
         if objects.iter().any(|it| it.is_deleted) {
             self.pruner.note_removals();
         }
+        // Read after the search, which misses an object as soon as its deletion has begun.
+        let uncompacted = volume.remover().uncompacted_purges();
         let of_part = |part: Oid| {
             let found = notes.iter().find(|it| it.0 == part);
             found.map_or(PurgeProgress::Pending, |it| it.1)
@@ -221,7 +223,7 @@ impl PurgeTracker {
                 .iter()
                 .any(UnlistedContent::is_held)
                 || objects.iter().any(|it| it.purge == note && it.is_deleted)
-                || self.eraser.awaits_compaction(note)
+                || uncompacted.contains(&note)
             {
                 least = least.min(PurgeProgress::Pruned);
             }

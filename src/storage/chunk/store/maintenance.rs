@@ -293,13 +293,15 @@ impl ChunkStore {
             }
         }
         moved?;
-        t.packs.retain(|n, _| !packs.contains(n));
         drop(t);
         for n in packs {
+            // A pack that cannot be removed stays in the table, for the next compaction.
             disk::remove(&pack::pack_path(&self.dir, *n)).map_err(io_error("remove a pack"))?;
+            self.table().packs.remove(n);
             disk::remove(&pack::index_path(&self.dir, *n)).map_err(io_error("remove an index"))?;
         }
-        Ok(())
+        // A power cut must not bring purged chunks back.
+        disk::sync_dir(&self.dir.join("packs")).map_err(io_error("sync the packs"))
     }
 
     fn move_live_chunks(&self, live: &[(ChunkId, ChunkLocation)]) -> Result<(), ChunkError> {

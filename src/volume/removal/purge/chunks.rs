@@ -2,6 +2,8 @@
 //!
 //! Threads: any that may block.
 
+use std::collections::BTreeSet;
+
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::base::stamp::Stamp;
@@ -13,7 +15,7 @@ use crate::storage::chunk::Sha256;
 use crate::storage::git::objects::ObjectStore;
 use crate::volume::VolumeResult;
 use crate::volume::removal::select::PurgeSearch;
-use crate::volume::removal::{HistoryRemover, git_blob};
+use crate::volume::removal::{HistoryRemover, UNCOMPACTED_FILE, git_blob, write_ids};
 use crate::volume::versions::VersionIndex;
 
 impl HistoryRemover {
@@ -65,5 +67,28 @@ impl HistoryRemover {
     pub fn expect_erasure(&self, note: Oid, receipt: Oid) -> bool {
         let mut done = lock(&self.progress);
         !done.erased.contains(&receipt) && done.erased.remove(&note)
+    }
+
+    /// Returns the purges whose deleted chunks may be on disk, although no search finds them.
+    #[must_use]
+    pub fn uncompacted_purges(&self) -> BTreeSet<Oid> {
+        lock(&self.progress).uncompacted.clone()
+    }
+
+    /// Durably adds a purge to [`Self::uncompacted_purges`], or removes it. Callers must not overlap.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_uncompacted(&self, note: Oid, is_uncompacted: bool) -> VolumeResult<()> {
+        let mut notes = self.uncompacted_purges();
+        let is_changed = match is_uncompacted {
+            true => notes.insert(note),
+            false => notes.remove(&note),
+        };
+        if is_changed {
+            write_ids(&self.store.dir.join(UNCOMPACTED_FILE), &notes)?;
+            lock(&self.progress).uncompacted = notes;
+        }
+        Ok(())
     }
 }
