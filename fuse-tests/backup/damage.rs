@@ -36,20 +36,16 @@ fn damage_is_reported_and_spares_the_other_files() {
     let whole = contents(&lab.path("whole"));
     assert_eq!(whole.len(), 91);
 
-    // Flips a byte at `percent` of the used part of a file for one export.
-    let export_damaged = |path: &Path, percent: usize| {
+    // Flips one byte of a file for one export.
+    let export_damaged_at = |path: &Path, offset: usize| {
         let original = fs::read(path).expect("a file");
-        let used = original
-            .iter()
-            .rposition(|byte| *byte != 0)
-            .expect("content");
         let mut damaged = original.clone();
-        damaged[used * percent / 100] ^= 0x55;
+        damaged[offset] ^= 0x55;
         fs::write(path, damaged).expect("written");
         let report = export(&state, &lab.path("out"), &[]);
         let found = fs::read_dir(lab.path("out")).expect("an export").next();
         let found = found.map_or_else(BTreeMap::new, |_| contents(&lab.path("out")));
-        let case = format!("{} at {percent} %: {report}", path.display());
+        let case = format!("{} at {offset}: {report}", path.display());
         assert!(
             found.iter().all(|it| whole.get(it.0) == Some(it.1)),
             "{case}"
@@ -64,6 +60,11 @@ fn damage_is_reported_and_spares_the_other_files() {
         fs::write(path, original).expect("written");
         fs::remove_dir_all(lab.path("out")).expect("removed");
         (found.len(), problems.len(), rescued)
+    };
+    let export_damaged = |path: &Path, percent: usize| {
+        let bytes = fs::read(path).expect("a file");
+        let used = bytes.iter().rposition(|byte| *byte != 0).expect("content");
+        export_damaged_at(path, used * percent / 100)
     };
 
     for index in stored_files(&volume, "git/objects/pack/*.idx") {
@@ -82,14 +83,23 @@ fn damage_is_reported_and_spares_the_other_files() {
     assert!(files == 91 && problems > 0);
 
     let pack = stored_files(&volume, "-S git/objects/pack/*.pack").remove(0);
-    let results: Vec<_> = (1..100)
-        .step_by(7)
-        .map(|at| export_damaged(&pack, at))
-        .collect();
+    for percent in (1..100).step_by(7) {
+        export_damaged(&pack, percent);
+    }
+    // Most of the pack can be history, so one case aims at the middle of a current file's blob.
+    let find_blob = format!(
+        "git verify-pack -v {} | awk -v id=$(seq 400 | git hash-object --stdin) \
+         '$1 == id {{ print $5 + int($4 / 2) }}'",
+        pack.display()
+    );
+    let offset = shell(&volume.join("git"), &find_blob)
+        .trim()
+        .parse()
+        .expect("an offset");
+    let (files, problems, _) = export_damaged_at(&pack, offset);
     assert!(
-        results
-            .iter()
-            .any(|(files, problems, _)| *files > 0 && *problems > 0)
+        files > 0 && files < 91 && problems > 0,
+        "{files} files, {problems} problems"
     );
 
     // Without a journal and refs, the packs still have the commits.
