@@ -79,7 +79,7 @@ impl FaultyCell {
         for setting in [
             ["user.name", "Test"],
             ["user.email", "test@example.invalid"],
-            ["gc.auto", "0"],
+            ["maintenance.auto", "false"],
         ] {
             git::git(&tree, &["config", setting[0], setting[1]]);
         }
@@ -214,15 +214,19 @@ impl FaultyCell {
     }
 }
 
-/// Waits until every client has had a further change acknowledged.
+/// Waits until every client has had a further change acknowledged. The clients of a workload take
+/// turns, so the time limit starts again whenever one of them succeeds.
 fn wait_for_progress(clients: &[WorkloadClient]) {
     let counts = Vec::from_iter(clients.iter().map(|it| it.acknowledged().len()));
     for (client, count) in clients.iter().zip(counts) {
-        wait_until(
-            2 * SOON,
-            || client.acknowledged().len() > count,
-            || client.describe(),
-        );
+        let rivals = || clients.iter().filter(|it| it.workload == client.workload);
+        let total = || rivals().map(|it| it.acknowledged().len()).sum::<usize>();
+        let describe = || Vec::from_iter(rivals().map(WorkloadClient::describe)).join("\n");
+        let mut seen = total();
+        while client.acknowledged().len() == count {
+            wait_until(2 * SOON, || total() > seen, describe);
+            seen = total();
+        }
     }
 }
 

@@ -18,6 +18,7 @@ import time
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TextIO
 from urllib.parse import urlsplit
 
 ACCOUNTS, BALANCE = 10, 100
@@ -123,13 +124,21 @@ def commit() -> bool:
     return True
 
 
+def lock_in_turn(file: TextIO, mode: int) -> None:
+    """New shared locks pass a waiting exclusive lock, so every request first queues at a gate."""
+    fcntl.flock(file, fcntl.LOCK_UN)
+    with open(f"{run_file}.gate", "w") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        fcntl.flock(file, mode)
+
+
 def git() -> Iterator[None]:
     """Only git's own lock files keep the first attempts apart. The second attempt runs alone, because it
     first removes the lock files that a git without its node has left."""
     with open(f"{run_file}.git", "w") as running:
-        fcntl.flock(running, fcntl.LOCK_SH)
+        lock_in_turn(running, fcntl.LOCK_SH)
         if not commit():
-            fcntl.flock(running, fcntl.LOCK_EX)
+            lock_in_turn(running, fcntl.LOCK_EX)
             for lock in ("index", "HEAD", "refs/heads/main"):
                 Path(target, ".git", f"{lock}.lock").unlink(missing_ok=True)
             commit()
