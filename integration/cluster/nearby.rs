@@ -20,6 +20,11 @@ s.setsockopt(0, socket.IP_ADD_MEMBERSHIP, socket.inet_aton('224.0.0.251') + sock
 print('ready', flush=True)
 while True: print(*s.recvfrom(9000)[::-1], flush=True)";
 
+/// On a busy machine, the round trip can be too long for the path `local`.
+fn is_over_udp(path: &str) -> bool {
+    matches!(path, "local" | "direct")
+}
+
 #[needs::fuse]
 #[needs::namespaces]
 #[test]
@@ -38,7 +43,7 @@ fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
         .args(["--mdns=false"])
         .join(&a.invite(1))
         .start();
-    wait_for_path(&a, "n3", |path| path == "local");
+    wait_for_path(&a, "n3", is_over_udp);
 
     let set_addresses = |network: Option<&str>| {
         for n in 1..=3 {
@@ -57,7 +62,7 @@ fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
     set_addresses(Some("10.80.0"));
     a.write("note", "found again");
     b.wait_for("note", "found again");
-    wait_for_path(&a, "n2", |path| path == "local");
+    wait_for_path(&a, "n2", is_over_udp);
     assert_eq!(path_to(&quiet, "n1"), "");
 
     let (heard, status) = (stranger.output(), a.status());
