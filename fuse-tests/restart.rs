@@ -1,6 +1,7 @@
 //! `cellfs restart` while programs have files open: the programs see only a delay.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use cellfs::control::client::ControlClient;
 use cellfs::services::lifecycle::RestartCommand;
 
 use crate::harness::{
-    RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
+    RunningNode, SOON, TestCluster, cellfs, git, program, rounds, run, tool, wait_converged,
+    wait_until,
 };
 use crate::programs::FsxRun;
 
@@ -149,6 +151,69 @@ fn a_kill_after_a_restart_loses_nothing() {
     }
     a.stop();
     b.stop();
+}
+
+/// Sends `request` behind so many others that the socket has no room for its answer, and reads late.
+fn answer_for_a_slow_client(node: &RunningNode, request: &serde_json::Value) -> Option<String> {
+    let send = |fillers: usize, last: &str| {
+        let mut socket = UnixStream::connect(node.state().join("control.sock")).expect("connected");
+        let lines = "{\"v\":1,\"op\":\"none\"}\n".repeat(fillers) + last;
+        socket.write_all(lines.as_bytes()).expect("sent");
+        socket
+    };
+    let probe = send(2000, "");
+    let mut unread = vec![0; 1 << 20];
+    // A count that is too low only lets the answer leave early.
+    std::thread::sleep(Duration::from_secs(1));
+    let (length, _) = rustix::net::recv(&probe, &mut unread[..], rustix::net::RecvFlags::PEEK)
+        .expect("some answers");
+    let fitting = unread[..length].lines().count();
+    let endings = || node.log().matches("shutdown requested").count();
+    let before = endings();
+    let socket = send(fitting, &format!("{request}\n"));
+    wait_until(SOON, || endings() > before, || node.log());
+    std::thread::sleep(Duration::from_secs(1));
+    let answer = BufReader::new(socket).lines().nth(fitting);
+    answer.and_then(Result::ok)
+}
+
+#[needs::fuse]
+#[test]
+fn a_node_answers_before_it_restarts_stops_or_leaves() {
+    for request in [
+        serde_json::json!({"v": 1, "op": "restart", "program": program()}),
+        serde_json::json!({"v": 1, "op": "shutdown"}),
+        serde_json::json!({"v": 1, "op": "leave", "force": true}),
+    ] {
+        let lab = TestCluster::new();
+        let node = lab.first("n1");
+        let answer = answer_for_a_slow_client(&node, &request).unwrap_or_default();
+        assert!(answer.contains(r#""ok""#), "{request}: {answer:?}");
+        if request["op"] == "restart" {
+            node.write("file", "text");
+        }
+        node.terminate();
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn concurrent_restarts_keep_the_folder() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let mut log = std::fs::File::create(node.at("log")).expect("created");
+    let state = node.state();
+    for _ in 0..5 {
+        let outputs = std::thread::scope(|scope| {
+            let commands = [(); 3].map(|()| scope.spawn(|| cellfs(state, &["restart"])));
+            commands.map(|it| it.join().expect("no panic"))
+        });
+        assert!(outputs.iter().any(|it| it.status.success()), "{outputs:?}");
+        log.write_all(b"x").expect("written");
+    }
+    drop(log);
+    assert_eq!(node.read("log"), "xxxxx");
+    node.stop();
 }
 
 #[needs::fuse]

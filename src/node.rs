@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
@@ -31,10 +32,12 @@ pub(crate) struct NodeInner {
     folders: Arc<FolderTable>,
     /// The folders that the previous process has handed over.
     inherited: Mutex<restart::InheritedMounts>,
-    /// The prepared restart, if any.
+    /// The prepared restart, if any. The lock decides between a restart and a concurrent stop.
     pending_restart: Mutex<Option<restart::PendingRestart>>,
     /// Cancelled once the start has succeeded.
     startup: CancellationToken,
+    /// The running commands that end the process.
+    final_answers: TaskTracker,
 }
 
 impl std::ops::Deref for NodeInner {

@@ -18,6 +18,9 @@ pub trait Command: Serialize + DeserializeOwned + Send + 'static {
     /// Whether the node drops the handler when the client disconnects, as after Ctrl-C. Any other
     /// handler runs to its end, so that a change is never left half done.
     const ENDS_WITH_CLIENT: bool = false;
+    /// Whether the command ends or replaces the process. The node then first waits for the answer
+    /// to be sent.
+    const ENDS_NODE: bool = false;
 
     /// The result of a successful command.
     type Answer: Serialize + DeserializeOwned + Send + 'static;

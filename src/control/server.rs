@@ -58,6 +58,8 @@ impl ControlServer {
         let turns = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let accepted = tokio::select! {
+                // Otherwise `node restart` could take this process for its successor.
+                biased;
                 () = stop.cancelled() => return,
                 a = self.listener.accept() => a,
             };

@@ -14,6 +14,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
 use super::byte_stream::{self, ByteStream, ControlFrameReader};
 use super::command::{Command, WithDownload, WithProgress, WithUpload};
@@ -37,10 +38,16 @@ type ErasedHandler =
 
 type UploadHandler<S, C, A> = fn(Arc<S>, C, &mut dyn ByteStream) -> BoxFuture<'_, CommandResult<A>>;
 
+struct RegisteredHandler {
+    run: ErasedHandler,
+    ends_node: bool,
+}
+
 /// The commands that a node serves. Adding a name for the second time panics.
 #[derive(Default)]
 pub struct CommandTable {
-    handlers: BTreeMap<&'static str, ErasedHandler>,
+    handlers: BTreeMap<&'static str, RegisteredHandler>,
+    final_answers: TaskTracker,
     volume_id: Option<Box<dyn Fn(VolumeName) -> VolumeName + Send + Sync>>,
 }
 
@@ -57,6 +64,11 @@ impl CommandTable {
         id_of: impl Fn(VolumeName) -> VolumeName + Send + Sync + 'static,
     ) {
         self.volume_id = Some(Box::new(id_of));
+    }
+
+    /// Counts every command with [`Command::ENDS_NODE`] in `tracker` until its answer is sent.
+    pub fn track_final_answers(&mut self, tracker: TaskTracker) {
+        self.final_answers = tracker;
     }
 
     fn resolve_volumes(&self, fields: &mut Value) {
@@ -186,12 +198,15 @@ impl CommandTable {
         + 'static,
     ) {
         let service = Arc::clone(service);
-        let handler: ErasedHandler = Box::new(
-            move |fields, connection| match lines::decode_command(fields) {
-                Ok(command) => exchange(Arc::clone(&service), command, connection),
-                Err(failure) => Box::pin(send_answer::<()>(connection, Err(failure))),
-            },
-        );
+        let run: ErasedHandler =
+            Box::new(
+                move |fields, connection| match lines::decode_command(fields) {
+                    Ok(command) => exchange(Arc::clone(&service), command, connection),
+                    Err(failure) => Box::pin(send_answer::<()>(connection, Err(failure))),
+                },
+            );
+        let ends_node = C::ENDS_NODE;
+        let handler = RegisteredHandler { run, ends_node };
         let is_new = self.handlers.insert(C::NAME, handler).is_none();
         assert!(is_new, "the command `{}` is registered twice", C::NAME);
     }
@@ -221,7 +236,8 @@ impl CommandTable {
             Ok((name, mut fields)) => match self.handlers.get(name.as_str()) {
                 Some(handler) => {
                     self.resolve_volumes(&mut fields);
-                    return handler(fields, to).await;
+                    let _unanswered = handler.ends_node.then(|| self.final_answers.token());
+                    return (handler.run)(fields, to).await;
                 }
                 None => lines::unknown_command(&name),
             },

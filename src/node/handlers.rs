@@ -9,8 +9,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
 use super::NodeInner;
+use super::restart::ending_error;
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
+use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadyInfo;
 use crate::control::table::CommandTable;
@@ -41,10 +43,38 @@ impl NodeInner {
         }
     }
 
+    /// Waits for the end of the start. Returns false if the node shuts down instead.
+    async fn wait_for_start(&self) -> bool {
+        let started = self.stop.run_until_cancelled(self.startup.cancelled());
+        started.await.is_some()
+    }
+
+    async fn restart(self: Arc<Self>, command: RestartCommand) -> CommandResult<()> {
+        // The start cannot mount its folder on a frozen volume.
+        if !self.wait_for_start().await {
+            return Err(ending_error());
+        }
+        self.leaders.step_down().await;
+        self.ordering.step_down_or_warn(false).await;
+        let prepared = self.blocking(move |n| n.prepare_restart(command.program));
+        let prepared = prepared.await;
+        if !self.stop.is_cancelled() {
+            self.leaders.resume();
+        }
+        prepared
+    }
+
+    async fn shut_down(self: Arc<Self>, _: ShutdownCommand) -> CommandResult<()> {
+        self.leaders.step_down().await;
+        self.ordering.step_down_or_warn(true).await;
+        let pending = lock(&self.pending_restart);
+        self.stop.cancel();
+        pending.is_none().then_some(()).ok_or_else(ending_error)
+    }
+
     async fn attach(self: Arc<Self>, command: AttachCommand) -> CommandResult<ReadyInfo> {
         // The start would fail, and end the node, if this command took its folder first.
-        let started = self.stop.run_until_cancelled(self.startup.cancelled());
-        if started.await.is_none() {
+        if !self.wait_for_start().await {
             let failure = CommandError::failed("the node is shutting down");
             return Err(failure.hint("run the command again; it then starts a new node"));
         }
@@ -66,18 +96,9 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
     table.add_blocking(node, |node, DetachCommand { dir }| {
         node.folders.unmount(&dir)
     });
-    table.add(node, |node, RestartCommand { program }| async move {
-        node.leaders.step_down().await;
-        node.ordering.step_down_or_warn(false).await;
-        let prepared = node.blocking(move |n| n.prepare_restart(program)).await;
-        prepared.inspect_err(|_| node.leaders.resume())
-    });
-    table.add(node, |node, ShutdownCommand| async move {
-        node.leaders.step_down().await;
-        node.ordering.step_down_or_warn(true).await;
-        node.stop.cancel();
-        Ok(())
-    });
+    table.add(node, NodeInner::restart);
+    table.add(node, NodeInner::shut_down);
+    table.track_final_answers(node.final_answers.clone());
     table
 }
 

@@ -136,6 +136,12 @@ impl InheritedState {
     }
 }
 
+/// The error for a restart or a stop that another one has preceded.
+pub(super) fn ending_error() -> CommandError {
+    CommandError::failed("the node is already restarting or shutting down")
+        .hint("see whether it runs with cellfs status, then repeat the command")
+}
+
 /// Checks that `program` supports the current handover format. Returns its `version --json`.
 fn ask_version(program: &Path) -> CommandResult<Value> {
     let name = program.display();
@@ -249,11 +255,12 @@ impl NodeInner {
             check_state_files((&program, &version["disk"]), &self.options.state, &dirs)
         };
         check_files()?;
-        if self.members.is_leaving() || self.stop.is_cancelled() {
-            return Err(CommandError::failed("the node is shutting down"));
-        }
         self.folders.prune_dead_mounts();
         let mounts = lock(&self.folders.mounts);
+        // Checked under the lock, because a concurrent restart holds the lock until it has succeeded.
+        if self.members.is_leaving() || self.stop.is_cancelled() {
+            return Err(ending_error());
+        }
         if !mounts.iter().all(FuseMount::can_be_handed_over) {
             return Err(CommandError::failed(
                 "this kernel cannot keep folders mounted during a restart: Linux 6.9 is required",
@@ -300,6 +307,10 @@ impl NodeInner {
         }
         // Pausing can take long, and a promise or a pin made meanwhile converts its file.
         check_files()?;
+        let mut pending = lock(&self.pending_restart);
+        if self.stop.is_cancelled() {
+            return Err(ending_error());
+        }
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
@@ -327,7 +338,7 @@ impl NodeInner {
             devices,
             _volumes: volumes,
         };
-        *lock(&self.pending_restart) = Some(next);
+        *pending = Some(next);
         self.stop.cancel();
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::handlers::{NodeHandlers, command_table};
 use super::join::MembershipOrigin;
@@ -38,6 +39,8 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for notifying peers of a restart.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the process waits for the client of `node restart`, `node stop` or `node leave`.
+const FINAL_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for unmounting and committing at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -122,6 +125,7 @@ async fn serve(
         inherited: Mutex::new(inherited.mounts),
         pending_restart: Mutex::default(),
         startup: CancellationToken::new(),
+        final_answers: TaskTracker::new(),
     });
     let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
@@ -137,7 +141,7 @@ async fn serve(
         }
         Err(f) => Err(f),
     };
-    drain(&node, &peers).await;
+    tokio::join!(drain(&node, &peers), wait_for_final_answers(&node));
     if let Err(e) = transfers.await {
         tracing::error!(error = %e, "the transfer task failed");
     }
@@ -338,18 +342,28 @@ async fn restart_if_requested(
     node: &Arc<NodeInner>,
     peers: &Arc<PeerNetwork>,
 ) -> CommandResult<()> {
-    let next = {
-        let mut next = lock(&node.pending_restart);
-        next.take()
-    };
-    let Some(next) = next else { return Ok(()) };
-    // Notified peers reconnect immediately. The delay also lets the `restart` command receive its
-    // reply.
+    if lock(&node.pending_restart).is_none() {
+        return Ok(());
+    }
+    wait_for_final_answers(node).await;
+    // Notified peers reconnect immediately.
     let notified = tokio::time::timeout(GOODBYE_TIMEOUT, peers.shutdown()).await;
     if notified.is_err() {
         tracing::debug!("timed out notifying peers");
     }
-    Err(restart::exec_successor(&next, &node.options.started_in))
+    match lock(&node.pending_restart).take() {
+        Some(next) => Err(restart::exec_successor(&next, &node.options.started_in)),
+        None => Ok(()),
+    }
+}
+
+/// Waits until the commands that end the process are answered, so that none reports a failure.
+async fn wait_for_final_answers(node: &NodeInner) {
+    node.final_answers.close();
+    let sent = tokio::time::timeout(FINAL_ANSWER_TIMEOUT, node.final_answers.wait()).await;
+    if sent.is_err() {
+        tracing::warn!("the node ends before it has answered every command");
+    }
 }
 
 /// Opens the volumes on disk and the volume to mount. Returns the id of the latter.

@@ -46,9 +46,9 @@ pub struct RestartCommand {
     /// The absolute path of the new program.
     pub program: PathBuf,
 }
-command!(RestartCommand, "restart" => ());
+command!(RestartCommand, "restart" => (), ENDS_NODE);
 
 /// Unmounts every folder and stops the node. The node answers at once.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShutdownCommand;
-command!(ShutdownCommand, "shutdown" => ());
+command!(ShutdownCommand, "shutdown" => (), ENDS_NODE);

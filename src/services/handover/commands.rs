@@ -21,7 +21,7 @@ pub struct LeaveCommand {
     #[serde(default)]
     pub force: bool,
 }
-command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT);
+command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT, ENDS_NODE);
 
 /// Removes a node from the cell.
 #[derive(Debug, Serialize, Deserialize)]
