@@ -32,7 +32,7 @@ pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
 
 fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
     let began = Instant::now();
-    let has_ended = || began.elapsed() > RELOCK_TIMEOUT && !StateLock::is_held(state);
+    let mut last_locked = began;
     let what = "the node ended, and the new one did not come up";
     let mut failure = CommandError::new(CommandExitCode::Unreachable, what).hint(log_hint(state));
     while began.elapsed() < START_TIMEOUT {
@@ -41,9 +41,11 @@ fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
         match client.map(|client| client?.call(&StatusCommand)) {
             Some(Ok(status)) => return Ok(status),
             Some(Err(error)) => failure = error,
-            None if has_ended() => break,
-            None => {}
+            None if StateLock::is_held(state) => {}
+            None if last_locked.elapsed() > RELOCK_TIMEOUT => break,
+            None => continue,
         }
+        last_locked = Instant::now();
     }
     Err(failure)
 }
