@@ -56,7 +56,7 @@ fn members_meet_again_after_all_addresses_change_and_tell_strangers_nothing() {
         }
     };
     set_addresses(None);
-    for (node, other) in [(&a, "n2"), (&b, "n1"), (&a, "n3")] {
+    for (node, other) in [(&a, "n2"), (&b, "n1"), (&a, "n3"), (&quiet, "n1")] {
         wait_for_path(node, other, str::is_empty);
     }
     set_addresses(Some("10.80.0"));
