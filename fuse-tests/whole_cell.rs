@@ -100,11 +100,28 @@ fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option
     None
 }
 
+/// The conditions under which a sequence runs.
+#[derive(Clone, Copy)]
+struct SequenceSetup {
+    link: Option<LinkSetup>,
+    /// See [`Cell::is_patient`].
+    is_patient: bool,
+}
+
+impl SequenceSetup {
+    fn over(link: Option<LinkSetup>) -> Self {
+        let is_patient = false;
+        Self { link, is_patient }
+    }
+}
+
 /// Runs steps in a new cell. With `shows_logs`, a failure prints the logs of the nodes.
-fn run_steps(steps: &[Step], link: Option<LinkSetup>, shows_logs: bool) -> RunReport {
+fn run_steps(steps: &[Step], setup: SequenceSetup, shows_logs: bool) -> RunReport {
+    let SequenceSetup { link, is_patient } = setup;
     let mut report = RunReport::default();
     let ended = catch_unwind(AssertUnwindSafe(|| {
         let mut cell = Cell::found(link);
+        cell.is_patient = is_patient;
         report.violation = take_steps(&mut cell, steps, &mut report);
         report.traffic = cell.relay.as_mut().map(LinkRelay::read_traffic);
         if let Some((traffic, link)) = report.traffic.zip(link)
@@ -135,11 +152,13 @@ fn read_seconds(variable: &str, default: usize) -> Duration {
 }
 
 /// Runs and reports one sequence. Fails with the kind of its violation.
-fn run_sequence(title: &str, steps: &[Step], link: Option<LinkSetup>) -> Result<RunReport, String> {
-    let place = link.map(|it| format!(" over link {}", it.profile.name));
+fn run_sequence(title: &str, steps: &[Step], setup: SequenceSetup) -> Result<RunReport, String> {
+    let place = setup
+        .link
+        .map(|it| format!(" over link {}", it.profile.name));
     let title = format!("{title}{}", place.unwrap_or_default());
     let began = Instant::now();
-    let mut report = run_steps(steps, link, true);
+    let mut report = run_steps(steps, setup, true);
     let (trace, seconds) = (report.trace.join("\n"), began.elapsed().as_secs());
     if let Some(traffic) = report.traffic {
         eprintln!("{title}: {traffic:?}");
@@ -161,7 +180,7 @@ fn run_sequence(title: &str, steps: &[Step], link: Option<LinkSetup>) -> Result<
     if !budget.is_zero() {
         let deadline = Instant::now() + budget;
         let fails_alike = |steps: &[Step]| {
-            let violation = run_steps(steps, link, false).violation;
+            let violation = run_steps(steps, setup, false).violation;
             violation.is_some_and(|it| it.kind == kind)
         };
         let short = shrink::shorten(report.taken, fails_alike, || Instant::now() < deadline);
@@ -183,7 +202,12 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
     };
     if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
         let steps = parse_steps(&text).unwrap_or_else(|e| panic!("CELLFS_TEST_CELL_STEPS: {e}"));
-        run_sequence("the given steps", &steps, link(first_seed)).expect("no violation");
+        run_sequence(
+            "the given steps",
+            &steps,
+            SequenceSetup::over(link(first_seed)),
+        )
+        .expect("no violation");
         return;
     }
     let end = Instant::now() + time;
@@ -198,7 +222,11 @@ fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration
             }
             let seed = first_seed + index as u64;
             let steps = generate::generate(seed);
-            if let Err(kind) = run_sequence(&format!("seed {seed}"), &steps, link(seed)) {
+            if let Err(kind) = run_sequence(
+                &format!("seed {seed}"),
+                &steps,
+                SequenceSetup::over(link(seed)),
+            ) {
                 let mut failures = failures.lock().expect("unpoisoned");
                 failures.entry(kind).or_default().push(seed);
             }
@@ -231,7 +259,12 @@ fn run_over_link(profile: &'static LinkProfile) {
         calm_bytes: SHORT_CALM_BYTES,
     };
     let steps = parse_steps(SHORT_SEQUENCE).expect("valid steps");
-    let report = run_sequence("the short sequence", &steps, Some(link)).expect("no violation");
+    let report = run_sequence(
+        "the short sequence",
+        &steps,
+        SequenceSetup::over(Some(link)),
+    )
+    .expect("no violation");
     assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
     // The large file has crossed the link, so the check of the loss had a large enough sample.
     let traffic = report.traffic.expect("a link");
@@ -267,7 +300,8 @@ fn purge_finds_a_version_that_a_concurrent_head_still_has() {
     const STEPS: &str = "join n2 share; write n1 a/2 small; settle; cut-off n2; write n2 top small;
         write n1 a/2 small; settle; purge n1 a/2 before";
     let steps = parse_steps(STEPS).expect("valid steps");
-    let report = run_sequence("the purge", &steps, None).expect("no violation");
+    let report =
+        run_sequence("the purge", &steps, SequenceSetup::over(None)).expect("no violation");
     assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
 }
 
@@ -276,10 +310,7 @@ fn purge_finds_a_version_that_a_concurrent_head_still_has() {
 #[test]
 fn a_huge_file_is_right_on_every_node() {
     const STEPS: &str = "join n2 share; join n3 none; write n1 top small; settle; edit-huge n1";
-    let steps = parse_steps(STEPS).expect("valid steps");
-    let report = run_sequence("the huge file", &steps, None).expect("no violation");
-    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
-    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+    run_without_refusals("the huge file", STEPS);
 }
 
 #[needs::fuse]
@@ -288,10 +319,7 @@ fn a_huge_file_is_right_on_every_node() {
 fn a_rollback_on_the_server_reaches_every_folder() {
     const STEPS: &str = "join n2 share; write n1 a/1 large; settle; mirror n1 both; roll-back n2;
         write n1 a/2 small; settle";
-    let steps = parse_steps(STEPS).expect("valid steps");
-    let report = run_sequence("the rollback", &steps, None).expect("no violation");
-    let done = report.trace.iter().filter(|it| !it.contains("# refused"));
-    assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
+    run_without_refusals("the rollback", STEPS);
 }
 
 #[needs::fuse]
@@ -351,7 +379,11 @@ fn limits_and_a_second_disk_work_with_purges_and_copies() {
 
 fn run_without_refusals(title: &str, steps: &str) {
     let steps = parse_steps(steps).expect("valid steps");
-    let report = run_sequence(title, &steps, None).expect("no violation");
+    let setup = SequenceSetup {
+        link: None,
+        is_patient: true,
+    };
+    let report = run_sequence(title, &steps, setup).expect("no violation");
     let done = report.trace.iter().filter(|it| !it.contains("# refused"));
     assert_eq!(done.count(), steps.len(), "{:#?}", report.trace);
 }

@@ -49,6 +49,10 @@ pub(crate) fn wait_for_file(node: &RunningNode, path: &str, len: usize) {
 
 /// Waits until `by` reports the retention state `keeps` for node `of`.
 pub(crate) fn wait_for_copy(by: &RunningNode, path: &str, of: &RunningNode, keeps: bool) {
+    let at = by.at(path);
+    let command = ["where", at.to_str().expect("UTF-8")];
+    let is_listed = || by.try_cli(&command).status.success();
+    wait_until(LONG, is_listed, || format!("{:?}", by.try_cli(&command)));
     let is_so = || copy_on_node(&where_file(by, path), of).0 == keeps;
     wait_until(LONG, is_so, || format!("{:?}", where_file(by, path)));
 }
